@@ -78,7 +78,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_survivors() -> Iterator[None]:
-    """Freeze the objects that outlive a test module; otherwise later garbage collections would take seconds."""
+    """Call `gc.freeze()` after each test module, so that later garbage collections do not take seconds."""
     yield
     gc.collect()
     gc.freeze()
@@ -89,7 +89,10 @@ def pytest_runtest_setup() -> None:
 
 
 def pytest_runtest_protocol() -> None:
-    """Forget the groups that earlier tests destroyed. Unlike the setup hook, this also runs for the doctests."""
+    """Clear ptcollect's record of destroyed process groups before each test.
+
+    This hook is used because, unlike pytest's setup hook, it also runs for doctests.
+    """
     used_group.clear()
 
 
@@ -119,7 +122,10 @@ def _both_transports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
 
 @pytest.fixture
 def _transports_in_turn(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Alternate the `on_ranks` cases between shared memory and gloo. For a single case, use `_both_transports`."""
+    """Alternate between the shared-memory and gloo transports across the parametrized cases of a multi-rank test.
+
+    A test with only one case should use the `_both_transports` fixture to cover both transports.
+    """
     if request.node.get_closest_marker("on_ranks") and "_both_transports" not in request.fixturenames:
         monkeypatch.setenv(ranks.SHARED_MEMORY, str(1 - request.node.callspec.indices["n"] % 2))
 

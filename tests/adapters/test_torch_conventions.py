@@ -1,4 +1,8 @@
-"""Tests of the DDP hook's group, of compiled steps, and that `handle.averaged()` and checkpoints preserve state."""
+"""Tests that ptcollect works with common PyTorch idioms.
+
+The tests cover the DDP hook's process group, compiled training steps and optimizer closures. They also check that
+`handle.averaged()` and checkpointing preserve the model's state.
+"""
 
 import copy
 import logging
@@ -128,7 +132,7 @@ def check_compiled_autograd(rank, n):
         assert_close(model, Reference(n).train(range(2)).models[rank])
 
 
-def test_compiled_autograd_supports_diloco_and_requires_sync_grads_for_gradients():
+def test_compiled_autograd_works_with_diloco_but_gradient_averaging_requires_sync_grads():
     try:
         ranks.run(2, check_compiled_autograd)
     finally:
@@ -136,7 +140,7 @@ def test_compiled_autograd_supports_diloco_and_requires_sync_grads_for_gradients
 
 
 class MergingLoRA(nn.Linear):
-    """Adds its update to the frozen weight in ``eval()``, as loralib does."""
+    """A LoRA layer that merges its low-rank update into the frozen weight in ``eval()``, as loralib does."""
 
     def __init__(self):
         super().__init__(4, 4)
@@ -199,7 +203,10 @@ def test_averaged_context_restores_buffers_of_a_model_with_uninitialized_layers(
 
 @on_ranks(4, step=(4, 5))
 def test_evaluation_in_the_averaged_context_leaves_fsdp_sharded(rank, n, step):
-    """If the parameters stayed unsharded, ``model.zero_grad()`` would miss the gradients of the shards."""
+    """Check that evaluating an FSDP model inside `handle.averaged()` does not change later training.
+
+    The parameters must be resharded on exit, or ``model.zero_grad()`` would miss the gradients of the shards.
+    """
 
     def run(is_evaluated):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
@@ -215,7 +222,7 @@ def test_evaluation_in_the_averaged_context_leaves_fsdp_sharded(rank, n, step):
 
 
 @on_ranks(2, place=("around", "within", "not undone"), steps=(3, 4))
-def test_weight_swap_around_or_in_the_averaged_context_warns_only_if_not_undone(rank, n, place, steps):
+def test_swapping_weights_for_evaluation_warns_only_if_they_are_not_swapped_back(rank, n, place, steps):
     model = build_model()
     optimizer, handle = start_run(model, steps)
 
@@ -295,7 +302,10 @@ def test_model_loaded_in_the_averaged_context_after_finish_keeps_all_loaded_valu
 
 @on_ranks(2, steps=(3, 4))
 def test_averaged_context_keeps_tensors_assigned_inside_it(rank, n, steps):
-    """Users assign tensors inside the context when they swap out EMA weights there, or when pruning sets new masks."""
+    """Check that leaving `handle.averaged()` keeps the parameters and buffers that the user assigned inside it.
+
+    Such assignments happen when EMA weights are swapped out, or when pruning sets new masks.
+    """
     model = build_model()
     model.register_buffer("best", torch.tensor(9.0))
     _, handle = start_run(model, steps)

@@ -1,4 +1,4 @@
-"""With ``group="nodes"``, the ranks of a node share the traffic of a parameter pipeline."""
+"""Tests parameter averaging with ``group="nodes"``, where each rank of a node sends only a slice of the model."""
 
 import math
 import os
@@ -111,7 +111,7 @@ def test_node_sends_one_model_worth_of_bytes_and_its_ranks_keep_equal_state(rank
 
 @on_ranks(4)
 def test_parameters_that_differ_within_a_node_are_averaged_per_local_rank(rank, n):
-    """DDP ignores the bias, so each rank averages its bias with that of the same local rank on the other node."""
+    """Check that a bias excluded from DDP is averaged only between ranks with the same local rank."""
     net = Net()
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["bias", ".bias"])  # the reducer's name
     handle, step = attach(pc.recipes.local_sgd(1), 2, net)
@@ -122,7 +122,7 @@ def test_parameters_that_differ_within_a_node_are_averaged_per_local_rank(rank, 
 
 
 @on_ranks(4)
-def test_an_error_in_one_group_reaches_the_other_ranks_of_the_nodes(rank, n):
+def test_an_error_in_one_inter_node_group_is_raised_on_all_ranks(rank, n):
     handle, step = attach(pc.recipes.diloco(1), 2)
     step(0)
     if rank == 0:
@@ -149,7 +149,10 @@ MESHES = {
 
 
 def train_on_mesh(rank, n, dims, kind):
-    """Train and check the weights with a pipeline that gets the whole mesh, but communicates only along "site"."""
+    """Train on a device mesh, and compare the weights with their expected values after each step.
+
+    `attach` receives the whole mesh, but the pipeline communicates only along the mesh dimension named "site".
+    """
     mesh = init_device_mesh("cpu", tuple(dims.values()), mesh_dim_names=tuple(dims))
     sites = mesh.mesh.movedim(list(dims).index("site"), 0).flatten(1).tolist()
     own_site = next(site for site in sites if rank in site)

@@ -102,7 +102,7 @@ def test_per_rank_checkpoints_several_outer_steps_apart_are_rejected(rank, n):
 
 
 @on_ranks(4, layout=("hsdp", "nodes"))
-def test_loading_one_replica_from_files_of_different_steps_raises(rank, n, layout, tmp_path):
+def test_loading_raises_if_the_ranks_of_a_replica_saved_at_different_steps(rank, n, layout, tmp_path):
     model, optimizer, handle = start_run(layout, pc.chain(pc.diloco(8), MEAN))
     train(model, optimizer, range(2))
     save_part(handle, tmp_path)

@@ -116,7 +116,10 @@ def test_rank_blocked_in_recv_or_monitored_barrier_postpones_the_outer_step_with
 
 @on_ranks(2)
 def test_outer_step_is_postponed_while_the_lagging_rank_waits_on_the_store(rank, n):
-    """The late rank blocks its connection to a TCPStore, as in ``new_group``."""
+    """Check that the outer step is postponed while the lagging rank is blocked in `TCPStore.wait`.
+
+    Such a wait occupies the rank's connection to the store. It occurs in ``new_group``, for example.
+    """
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     dist.broadcast_object_list(port := [server.port])
     store, keys = dist.TCPStore("127.0.0.1", port[0]), itertools.count()
@@ -266,7 +269,7 @@ def test_streaming_diloco_and_gossip_end_with_equal_replicas_after_skipped_steps
 
 
 @on_ranks(2, extra=("first round", "buffers", "optimizer state", "mesh"), late=(2, 3))
-def test_streaming_diloco_tolerates_skipped_steps_when_applying_a_fragment_communicates(rank, n, extra, late):
+def test_streaming_diloco_tolerates_skipped_steps_with_buffers_optimizer_state_or_a_mesh(rank, n, extra, late):
     model, pipeline, options = build_model(), DELAYED, {}
     if extra == "buffers":
         model.append(torch.nn.BatchNorm1d(4))
@@ -286,7 +289,11 @@ def test_streaming_diloco_tolerates_skipped_steps_when_applying_a_fragment_commu
 
 @on_ranks(4, kind=("delayed", "gossip"))
 def test_straggler_blocks_only_ranks_that_depend_on_it(rank, n, kind, tmp_path):
-    """Rank 2 starts only after rank 0 has trained past sending a fragment, or has gossiped with its neighbors."""
+    """Check that rank 0 keeps training while rank 2 has not started yet.
+
+    Rank 2 is held back until rank 0 has sent a streaming DiLoCo fragment, or has finished a gossip exchange. The test
+    would hang if either operation waited for rank 2.
+    """
     delayed = pc.chain(pc.streaming_diloco(4, fragments=1, delay=3), MEAN)
     steps = 6 if kind == "delayed" else 4
     model, optimizer, handle = start_run(pipeline=delayed if kind == "delayed" else GOSSIP, check="off")
@@ -331,7 +338,10 @@ def test_outer_step_restores_a_rank_with_nan_weights(rank, n, logs):
 
 @on_ranks(2)
 def test_sample_weights_include_steps_taken_while_averaging_was_postponed(rank, n):
-    """Rank 0 takes five steps of weight 1, and rank 1 four of weight 3."""
+    """Check that a postponed average weights each rank by all the steps that the rank has taken.
+
+    Rank 0 takes five steps of weight 1 and rank 1 takes four steps of weight 3, so the ratio must be 5 to 12.
+    """
     with hasten_notices():
         model, optimizer, _ = start_run(pipeline=pc.chain(pc.local_sgd(4), MEAN), weight=lambda: 1 + 2 * rank)
         train(model, optimizer, range(5), partial(take_guarded_step, bad={1: [1]}, after=log))
@@ -358,7 +368,7 @@ def test_rank_that_stops_many_steps_before_its_peer_raises(rank, n, call):
 
 
 @on_ranks(2)
-def test_editing_weights_after_a_skipped_first_step_raises_with_a_working_fix(rank, n):
+def test_editing_weights_after_a_skipped_first_step_raises_and_the_suggested_fix_works(rank, n):
     def take_clipped_step(model, optimizer, step, rank, follows_advice=False):
         if (rank, step) != (1, 0):
             compute_loss(model, step, rank).backward()
@@ -396,7 +406,7 @@ def test_dead_rank_is_detected_at_the_next_outer_step(rank, n):
 
 
 @on_ranks(2)
-def test_nothing_is_sent_between_rounds(rank, n):
+def test_no_message_is_sent_between_outer_steps(rank, n):
     model, optimizer, handle = start_run(pipeline=build_diloco(50))
     with pc.traffic() as sent, mock.patch.object(StoreBarriers, "arrive") as arrive:
         train(model, optimizer, range(49), partial(take_guarded_step, bad={1: [3, 9]}))

@@ -24,9 +24,9 @@ OTHER_BLOCK_CODECS = ("int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated"
 
 @pytest.fixture(scope="module")
 def measure(tmp_path_factory):
-    """Yield a cached function that measures one case.
+    """Yield a cached function that counts the operations of a GPT-2 step for a given method and world size.
 
-    It forks from a fresh process, because the test process may have threads and other devices.
+    Measurements are forked from a fresh process, because the test process may have threads and other devices.
     """
     library = compile_device(tmp_path_factory.mktemp("null_device"))
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:

@@ -21,9 +21,9 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def record(tmp_path_factory):
-    """Yield a cached function that records one case.
+    """Yield a cached function that records the GPU events of a training configuration on an emulated device.
 
-    It forks from a fresh process, because the test process may have threads and other devices.
+    Recordings are forked from a fresh process, because the test process may have threads and other devices.
     """
     library = compile_device(tmp_path_factory.mktemp("recording_device"), records=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
@@ -60,6 +60,6 @@ def test_only_messages_to_other_nodes_use_the_uplink(record, stages, gradients):
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.case}, {limit.quantity}")
-def test_bytes_overlap_memory_and_predicted_steps_are_bounded(record, limit):
+def test_traffic_overlap_memory_and_predicted_step_time_stay_within_their_limits(record, limit):
     bound = limit.check(record)
     assert bound.is_met, str(bound)

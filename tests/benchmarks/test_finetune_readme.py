@@ -1,4 +1,4 @@
-"""`finetune_readme` can run the programs that it reads from the README."""
+"""Tests that the `finetune_readme` benchmark can run the training code that it extracts from the README."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,7 @@
-"""Tests of the benchmark code that selects the reported results, or that depends on the package's internals."""
+"""Tests helper code of the benchmarks, such as the learning rate search and the formatting of result tables.
+
+The tested helpers either select which results are reported, or depend on ptcollect's internals.
+"""
 
 import math
 import re
@@ -23,7 +26,7 @@ def test_learning_rate_search_brackets_the_best_rate(best, trials):
     assert len(rates) == trials
 
 
-def test_the_finalists_are_the_baselines_and_the_fastest_of_each_kind():
+def test_select_finalists_keeps_the_baselines_and_the_fastest_method_of_each_category():
     fastest = [ALONE, DDP, "torch's fp16 hook", "torch's local SGD, every 20", '`"recipes.diloco(5)"`']
     results = {f"{name} / screen": {"seconds": 1 if name in fastest else 9} for name in CONTENDERS}
     assert select_finalists(results) == fastest

@@ -25,7 +25,7 @@ def test_numbers_have_three_digits_and_a_unit():
     assert table(("a", "bb"), [("x", "1"), ("yyy", "22")]) == "| a   | bb |\n| :-- | -: |\n| x   |  1 |\n| yyy | 22 |"
 
 
-def test_a_slope_is_found_with_its_uncertainty():
+def test_confidence_interval_of_memory_growth_contains_the_true_slope():
     noise = random.Random(0)
     seconds = [float(t) for t in range(1800)]
     flat = slope(seconds, [2e8 + noise.gauss(0, 1e6) for _ in seconds])

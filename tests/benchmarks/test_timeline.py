@@ -1,4 +1,7 @@
-"""Tests of the counts and step times predicted from small traces of GPU events, against directly derived values."""
+"""Tests how the benchmarks derive step times, traffic and memory from a trace of GPU events.
+
+The traces are small enough for the expected values to be calculated directly.
+"""
 
 import pytest
 
@@ -53,7 +56,7 @@ def test_host_time_is_cpu_time_plus_an_overhead_per_launch():
     assert predict_step(journal, MACHINE, tokens=1, counts_host=True) == pytest.approx(3 + 3 * 35e-6 + 2e-6)
 
 
-def test_only_the_last_step_is_counted():
+def test_traffic_and_peak_memory_are_counted_only_for_the_last_step_of_a_trace():
     size = 4 * count_parameters("gpt2")
     bucket = (0, "collective", "all_reduce", size // 4, 16, 8, "world", 1)
     first_step = [STEP, (0, "allocate", 1, size), (0, "allocate", 2, 5 * size), (0, "free", 2), bucket]

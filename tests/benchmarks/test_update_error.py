@@ -24,7 +24,7 @@ def test_weighted_block_samples_reproduce_the_error_of_the_whole_model(monkeypat
 
 
 @pytest.mark.parametrize(("name", "limit"), [("sqrt8", 0.03), ("sqrt4", 0.18)])
-def test_the_recorded_error_is_within_its_limit(name, limit):
+def test_recorded_adamw_update_errors_of_sqrt8_and_sqrt4_are_within_their_limits(name, limit):
     results = read_results("update_error")
     assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
 

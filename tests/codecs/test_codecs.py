@@ -254,7 +254,7 @@ class _Liar(type(C.bf16())):  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("values", ["sign", "int2"])
-def test_each_chunk_has_a_scale_of_its_own(values: str):
+def test_chunked_topk_quantizes_each_chunk_with_a_separate_scale(values: str):
     codec = C.topk(0.01, chunk=4096, values=values)  # 41 numbers of each: no multiple of 8
     sizes = torch.tensor([1.0, 1e-3, 0.0]).repeat_interleave(4096)
     for row, size in zip(rows(round_trip(codec, sizes), 4096), (1.0, 1e-3, 0.0), strict=True):

@@ -96,7 +96,10 @@ def quantize_reference(x: Tensor, block: int, levels: int) -> tuple[Tensor, Tens
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("block", "numel"), [(3, 1000), (64, 65_536), (256, 1000), (256, LONG), (1000, LONG)])
 def test_int8_payload_matches_the_reference_formula(block, numel, dtype):
-    """Ordinary blocks must match exactly, whether or not another block holds non-finite, huge or subnormal values."""
+    """Check that the int8 codec's scales and integer codes exactly match a reference implementation.
+
+    A block with non-finite, huge or subnormal values must not affect the encoding of the other blocks.
+    """
     plain = real(numel, 45, dtype)
     zeros, halves = plain.clone(), (torch.arange(numel) % 509 - 254).to(dtype) / 4
     zeros[numel // 2 : numel // 2 + 600] = -0.0
@@ -188,7 +191,7 @@ def test_ternary_maps_elements_above_the_threshold_to_their_mean_magnitude(numel
 
 
 @pytest.mark.parametrize("codec", [C.rotated(), C.rotated("int8", block=32), C.rotated("bf16")], ids=repr)
-def test_rotated_mixes_only_adjacent_elements(codec):
+def test_rotated_codec_does_not_spread_an_embedding_rows_gradient_to_other_rows(codec):
     embedding = torch.zeros(300, 64)
     embedding[7] = real(64, 0, torch.float32)  # the gradient of the only token in a batch
     decoded = round_trip(codec, embedding.flatten()).view_as(embedding)

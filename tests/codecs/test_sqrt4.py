@@ -13,7 +13,11 @@ STARTS = torch.tensor([0.0, 3, 10, 21, 36, 55, 78, 105]) + 0.125  # of each leve
 
 
 def list_boundaries():
-    """Return a block with scale 1 that holds all levels, their rounding thresholds, and the floats just below those."""
+    """Return test inputs at the rounding boundaries of the sqrt4 codec.
+
+    They are the quantization levels, the rounding thresholds, and the float just below each threshold. Together they
+    form one quantization block with a scale of 1.
+    """
     sizes = torch.cat([LEVELS, STARTS, STARTS.nextafter(LEVELS[0])])
     return torch.cat([-sizes, sizes[(sizes > 0) & (sizes <= 91)]])
 

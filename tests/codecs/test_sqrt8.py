@@ -14,7 +14,11 @@ either_way = pytest.mark.parametrize("mode", [contextlib.nullcontext, kernels_of
 
 
 def list_boundaries():
-    """Return a block with a scale of 1: all levels, the midpoints between them, and the floats next to those."""
+    """Return test inputs at the rounding boundaries of the sqrt8 codec.
+
+    They are the quantization levels, the midpoints between levels, and the floats on both sides of each midpoint.
+    Together they form one quantization block with a scale of 1.
+    """
     levels = LEVELS.float()
     midpoints = (levels[1:] + levels[:-1]) / 2
     return torch.cat([levels, midpoints, midpoints.nextafter(levels[0]), midpoints.nextafter(levels[-1])])
@@ -30,7 +34,7 @@ def test_each_value_becomes_the_nearest_level_and_ties_go_toward_zero(mode, scal
         assert torch.equal(round_trip(pc.codecs.sqrt8(len(x)), x * scale).double(), expected * scale)
 
 
-def test_the_codes_need_only_18_bits_of_the_square_root():
+def test_a_square_root_accurate_to_18_bits_gives_the_same_codes_as_an_exact_one():
     roots = torch.arange(127**2 + 1, dtype=torch.float64).sqrt()
     codes = pc.codecs.sqrt8().quantised(roots.square().float()[None])[1][0]
     for error in (-(2.0**-18), 2.0**-18):
@@ -53,7 +57,7 @@ def test_small_gradients_survive_beside_an_outlier(mode, nodes):
 
 @either_way
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
-def test_an_overflow_reaches_all_ranks_and_no_other_leaf(mode, value):
+def test_an_overflow_propagates_to_all_ranks_without_affecting_other_tensors(mode, value):
     trees = [{"a": draw_values("normal", 300, rank), "zeros": torch.zeros(300)} for rank in range(3)]
     trees[1]["a"][-1] = value
     with mode():

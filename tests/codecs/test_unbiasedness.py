@@ -17,7 +17,10 @@ POINTS = torch.tensor([1.0, -0.95, 0.9, 0.61, -0.43, 0.25, -0.1, 0.033, 0.004, -
 
 
 def draw_samples(codec: pc.Codec) -> Tensor:
-    """Return `SAMPLES` independent round trips of `POINTS`, one per row; each is encoded as a separate block."""
+    """Encode and decode the test vector `POINTS` with `codec` `SAMPLES` times, and return one result per row.
+
+    Each copy of the vector is a separate quantization block, so the samples are independent.
+    """
     return round_trip(codec, POINTS.repeat(SAMPLES)).double().view(SAMPLES, -1)
 
 

@@ -580,7 +580,7 @@ def test_bench_times_codecs_after_destroying_the_process_group():
     on_each(2, run_bench_with_stub_codecs, group=False, new=True)
 
 
-def test_bandwidth_time_limit_is_set_by_the_slowest_rank():
+def test_minimum_transfer_time_is_set_by_the_slowest_rank():
     link = MeasuredLink([[None, 10.0, 40.0], [20.0, None, 5.0], [1.0, 2.0, None]], [], 0.0)
     assert link.limit([80, 10, 1]) == 2.0  # rank 0: 80 bytes at 40 bytes per second
     assert link.limit([80, 100, 1]) == 5.0

@@ -83,7 +83,7 @@ CONTENTS = st.recursive(
 @pytest.mark.filterwarnings("ignore:.*have no effect")
 @settings(derandomize=True, database=None, deadline=None)
 @given(CONTENTS)
-def test_any_json_is_read_or_the_error_names_the_file(file, content):
+def test_arbitrary_json_input_either_loads_or_raises_an_error_that_names_the_file(file, content):
     file.write_text(json.dumps(content))
     messages = []
     for read in (pc.Link.load, Speeds, read_shapes):
@@ -116,7 +116,7 @@ OUTPUTS = [(plan, PLAN, "--json"), (plan, PLAN, "--plot"), (bench, ("--local", 2
 
 @pytest.fixture
 def no_work(monkeypatch, tmp_path):
-    """Fail if a command begins its work; the current folder is empty."""
+    """Fail the test if a command gets past argument validation. Also change to an empty working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RANK", raising=False)
     for name in ("commands.plan.compare", "spmd", "commands.doctor.faulthandler.dump_traceback_later"):
@@ -158,7 +158,7 @@ def test_an_unknown_plot_format_is_reported_before_the_command_runs():
     assert "--plot: expected a file name that ends in .png" in invoke(plan, *PLAN, "--plot", "out.txt").output
 
 
-def test_checking_an_output_changes_no_file(tmp_path):
+def test_validating_an_output_path_neither_creates_nor_modifies_the_file(tmp_path):
     (tmp_path / "old.json").write_text("[]")
     for name in ("old.json", "new.json"):
         check_output(tmp_path / name)

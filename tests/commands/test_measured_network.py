@@ -1,4 +1,4 @@
-"""The collectives that `bench` measures, and how their rates reach `plan`."""
+"""Tests how the `bench` command measures the bandwidth of collectives, and how the `plan` command uses the results."""
 
 import itertools
 import json
@@ -29,7 +29,7 @@ def test_ranks_are_grouped_into_intra_node_and_inter_node_levels(rank, n):
 
 
 @on_ranks(4)
-def test_bus_rates_come_from_the_slowest_rank_and_a_slow_link_gets_a_small_buffer(rank, n):
+def test_bus_bandwidth_is_timed_on_the_slowest_rank_and_with_less_data_on_slow_links(rank, n):
     def measure(groups, seconds):
         clock = itertools.count(step=seconds if rank == 3 else 0.001)
         with mock.patch.multiple(collectives, HOST_BUCKET=8192, read_clock=lambda _: next(clock)):

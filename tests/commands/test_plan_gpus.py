@@ -1,7 +1,8 @@
-"""`plan --backend nccl`, against times and sizes that are worked out by hand.
+"""Tests the predictions of `plan --backend nccl` against manually calculated times and sizes.
 
-The job has 96M parameters on two nodes of four GPUs, so a third of its gradients are sent after backward. An all-reduce
-between two nodes sends the whole gradient over the uplink once: 192 MB in bfloat16, which takes 192 ms.
+The test job has 96M parameters and runs on two nodes of four GPUs. At that model size, `plan` assumes that a third of
+the gradients are sent after backward ends. An all-reduce sends the whole gradient between the two nodes once: 192 MB in
+bfloat16, which takes 192 ms.
 """
 
 import json
@@ -35,7 +36,7 @@ def close(value):
 
 
 @pytest.mark.parametrize(("compute", "exposed"), [("0s", 0.192), ("90ms", 0.192 - 0.04), ("900ms", 0.192 / 3)])
-def test_transfer_overlaps_backward_between_the_output_layer_and_the_embedding(run, compute, exposed):
+def test_predicted_transfer_time_excludes_the_part_that_overlaps_backward(run, compute, exposed):
     rows, _ = run(*NODES, "--compute", compute, "--pipelines", "bf16")
     casts = 2 * (4 + 2) * 96e6 / 1000e9
     assert rows[STOCK]["stages"] == close({"transfer": exposed, "device": casts})
@@ -105,7 +106,7 @@ def test_with_bfloat16_parameters_the_baseline_is_plain_ddp(run):
     assert "keep the stock setting: plain DDP" in output
 
 
-def test_fsdp_gathers_twice_around_a_ring_and_encodes_gradients_only_between_nodes(run):
+def test_fsdp_prediction_counts_two_all_gathers_and_compresses_only_inter_node_gradients(run):
     rows, _ = run(*FSDP)
     ring = 7 / 8 * 0.192
     expected = {STOCK: 3 * ring, "dense": 3 * ring, "bf16": 3 * ring, "sqrt8": 2 * ring + INT8_BYTES / 2 / 1e9}
@@ -167,7 +168,7 @@ def test_lora_under_fsdp_gains_from_compressed_weights_alone(run):
     assert "try --weights" not in output
 
 
-def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
+def test_plan_recommends_sqrt8_by_default_and_states_its_convergence_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
     assert "\n  pc.attach('sqrt8', model, optimizer)" in output
@@ -242,7 +243,7 @@ def test_int8_peak_memory_on_one_node_includes_payloads_but_no_second_residual(r
     assert rows["topk"]["peak_bytes"] == close(384e6 + buckets)
 
 
-def test_on_one_node_bfloat16_gradients_need_a_second_residual(run):
+def test_int8_peak_memory_on_one_node_includes_a_residual_copy_for_bfloat16_gradients(run):
     rows, _ = run("--ranks-per-node", 8, "--param-dtype", "bfloat16", "--pipelines", "int8")
     assert rows["int8"]["peak_bytes"] == close(384e6 + 256 * 2**20)
 
@@ -285,7 +286,7 @@ def test_all_ranks_are_simulated_for_an_asymmetric_reducer(run):
     assert "no overlap is counted" in rows["gather_avg()"]["warnings"][-1]
 
 
-def test_the_warnings_name_latency_and_excess_bytes(run):
+def test_plan_warns_if_latency_dominates_or_a_pipeline_sends_more_than_a_dense_ring(run):
     wide = 'chain(bucketize(), compress("bf16"), all_gather_avg())'
     rows, _ = run("--params", "1000", "--latency", "50ms", "--pipelines", f"dense,{wide}")
     assert rows["dense"]["warnings"] == ["latency decides, 100% of the time: fewer rounds help, fewer bytes do not"]

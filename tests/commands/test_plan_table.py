@@ -32,7 +32,7 @@ def run_plan(tmp_path):
 
 
 @pytest.mark.parametrize("job", JOBS)
-def test_the_output_fits_with_one_line_per_row_and_explains_its_marks(run_plan, job):
+def test_the_table_fits_in_80_columns_and_its_legend_explains_the_footnote_symbols(run_plan, job):
     rows, output = run_plan(JOBS[job])
     assert max(map(len, output.splitlines())) <= 80
     _, table, legend, *_ = output.split("\n\n")
@@ -77,7 +77,10 @@ def test_the_legend_says_when_traffic_includes_the_links_within_a_node(run_plan,
 
 
 def test_the_process_prints_nothing_after_the_advice():
-    """No leak report may follow at exit; Triton, part of torch's CUDA build, prints one for uncollected objects."""
+    """Check that the `plan` command prints nothing more when its process exits.
+
+    Triton, which comes with torch's CUDA build, would print a leak report at exit for uncollected objects.
+    """
     output = scripts.run("-m", "ptcollect", "plan", "--params", "82M", "--world", "4", "--pipelines", "dense")
     assert output.endswith("pass --codec-speed to add it.\n")
 

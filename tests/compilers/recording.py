@@ -1,4 +1,7 @@
-"""Records calls of the C kernels, with all memory that they can reach, in the format of replay.c."""
+"""Records calls to the C kernels, so that replay.c can repeat them on another build of the kernels.
+
+Each record includes all memory that the call can access.
+"""
 
 import ctypes
 import struct

@@ -54,9 +54,10 @@ CODECS = [
 
 def run_hops(kind: str, seed: int) -> None:
     def allocate_packet(size: int) -> torch.Tensor:
-        """Allocate a payload buffer, and register it with the recorder as floats if it is uncompressed.
+        """Allocate a payload buffer of `size` bytes, and register it with the recorder of kernel calls.
 
-        Other payloads are compared as bytes, so even their NaNs must match.
+        An uncompressed payload is registered as floats, so the bit patterns of its NaNs may differ between builds. A
+        compressed payload is compared byte for byte.
         """
         packet = torch.zeros(size // 4) if codec.fused_format.bits == 32 else torch.zeros(size, dtype=torch.uint8)
         packet.data_ptr()
@@ -96,7 +97,10 @@ def record_kind(kind: str) -> list[Call]:
 
 @pytest.fixture(scope="module", params=BUILDS)
 def replay_command(request, tmp_path_factory):
-    """Build the library with setup.py, and so with its flags; return the command that replays calls on it."""
+    """Build the C kernels with one compiler, and return the command that replays recorded calls on that build.
+
+    The build runs through setup.py, so that it uses the package's real compiler flags.
+    """
     missing = [package for tool, package in PACKAGES.items() if not shutil.which(tool)]
     missing += [] if Path(SYSROOT, "include/stdio.h").exists() else ["libc6-dev-arm64-cross"]
     if missing:

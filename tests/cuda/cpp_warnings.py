@@ -1,4 +1,4 @@
-"""Sets what torch's C++ code logs in this process, since TORCH_CPP_LOG_LEVEL is read only once."""
+"""Changes torch's C++ log level at run time. Setting TORCH_CPP_LOG_LEVEL cannot, because torch reads it only once."""
 
 import ctypes
 

@@ -1,6 +1,7 @@
-"""Peak device memory of training steps, by torch's caching allocator, in units of the unsharded float32 gradient.
+"""Measures the peak GPU memory of training steps, as reported by torch's caching allocator.
 
-Large tensors get no values here, so models of real sizes cost little time and no host memory.
+Results are multiples of the size of the unsharded float32 gradient. The emulated GPUs skip computing the values of
+large tensors here, so realistic models cost little time and no host memory.
 """
 
 import warnings
@@ -17,7 +18,10 @@ WITHOUT_LARGE_VALUES = {"STANDIN_MAX_BYTES": "100000", "STANDIN_TRITON_PROGRAMS"
 
 
 def build_gpt2_shapes():
-    """Return linear layers with about the shapes of GPT-2 small; the first has those of its embedding."""
+    """Return a model of linear layers with roughly the parameter shapes of GPT-2 small.
+
+    The first layer represents the token embedding.
+    """
     width = 768
     sizes = (width, 2 * width), (2 * width, width), (width, 4 * width), (4 * width, width)
     blocks = [nn.Sequential(nn.LayerNorm(width), *(nn.Linear(*size) for size in sizes)) for _ in range(12)]
@@ -53,9 +57,10 @@ def measure_peaks(
 
 
 def finish_step(*groups):
-    """Wait for the device and for NCCL's watchdog, which holds the buckets that stock DDP replaces in its second step.
+    """Wait until the GPU is idle and NCCL's watchdog thread has released the tensors of finished collectives.
 
-    The watchdog looks every 0.1 s. Real steps are longer than that, and those of the tests may be shorter.
+    Otherwise, memory measurements could include the old buckets that DDP replaces in its second step. The watchdog
+    polls every 0.1 s, which is shorter than a real training step but may be longer than a step in these tests.
     """
     torch.cuda.synchronize()
     if HAS_LEGACY_NCCL:  # nccl2 releases the tensors in `Work.wait`

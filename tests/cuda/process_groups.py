@@ -1,4 +1,4 @@
-"""Runs a function on ranks that set up NCCL as a training script does, each on its own stand-in GPU."""
+"""Runs a test function on several ranks, each with one emulated GPU and with NCCL set up as in a training script."""
 
 import contextlib
 import os
@@ -20,14 +20,15 @@ LEGACY_NCCL = pytest.param("nccl-legacy", marks=pytest.mark.skipif(not HAS_LEGAC
 
 
 def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=None, **arguments):
-    """Return ``function(rank, n, **arguments)`` of each of `n` new ranks.
+    """Run ``function(rank, n, **arguments)`` in `n` new processes on emulated GPUs, and return each rank's result.
 
-    The test fails if a rank raises, warns, prints or hangs, and on any finding of the stand-ins.
+    The test fails if a rank raises, warns, prints or hangs, or if the GPU emulator detects a problem.
 
     Args:
         n: the world size, at most 4. Rank r has GPU r.
         function: a function that can be imported by its name.
-        backend: of the default group, which is destroyed afterwards. With None, there is none and CUDA is untouched.
+        backend: the backend of the default process group, which is destroyed afterwards. With None, no group is
+            created and CUDA is not initialized.
         nodes: the number of nodes that the launcher's environment variables describe.
         environment: variables to set on the ranks before CUDA starts.
         ends: the ranks that exit inside the function, with their exit codes.

@@ -39,7 +39,10 @@ def assert_mean(pipeline, group=None):
 
 
 def assert_mean_in_place():
-    """Check the mean of donated tensors, of which the large ones are summed in place by grouped all-reduces."""
+    """Check that the "dense" pipeline computes the mean when it may overwrite its inputs (``donate=True``).
+
+    The inputs include tensors large enough to be summed in place by grouped all-reduces.
+    """
     sizes, mean = (1 << 18, 5, 3, (1 << 18) + 1), (dist.get_world_size() - 1) / 2
     tree = [torch.full((size,), dist.get_rank() + 10.0 * index, device="cuda") for index, size in enumerate(sizes)]
     for index, leaf in enumerate(pc.parse("dense")(tree, donate=True)):

@@ -60,7 +60,10 @@ def test_bench_measures_every_link_and_plan_reads_the_result(n, tmp_path):
 
 
 def bench_two_nodes(rank, n, min_rate):
-    """Return the output of `bench` with its default sizes, and the bytes of each tree. No pipeline runs."""
+    """Run the `bench` command on two emulated nodes; return its output and its default input sizes in bytes.
+
+    The timing of pipelines is mocked, so no pipeline runs.
+    """
     os.environ["GROUP_RANK"] = str(rank // 2)
     with (
         mock.patch("ptcollect.commands.bench._MIN_RATE_FOR_BUCKET", min_rate),

@@ -56,7 +56,7 @@ def finetune(rank, n, folder, sync):
 
 
 def evaluate_models(rank, n, folder):
-    """Return the loss on the text before training, and after each of the two runs."""
+    """Return the losses of three saved models: the initial one, one fine-tuned with plain DDP, and one with int8."""
     tokens = AutoTokenizer.from_pretrained(folder / "model")((folder / "text.txt").read_text())["input_ids"]
     batch = torch.tensor(tokens[:400]).view(-1, 8)
     with contextlib.redirect_stderr(io.StringIO()), torch.no_grad():

@@ -1,4 +1,7 @@
-"""Tests HSDP on GPUs: gradients are sent during backward with little extra memory; FSDP computes the dense mean."""
+"""Tests gradient synchronization under HSDP on GPUs.
+
+Gradients must be sent during backward, with little extra memory. The "dense" pipeline must use FSDP's own reduction.
+"""
 
 import pytest
 import torch
@@ -33,7 +36,10 @@ INT8 = 'chain(error_feedback(), bucketize("1KiB"), compress("int8"), average())'
 
 
 def watch_first_layer(model, function):
-    """Call `function` in each backward pass, when only the first layer is left to reduce."""
+    """Register a hook that calls `function` whenever the backward pass reaches the model's first layer.
+
+    At that point, only the first layer's gradients remain to be reduced.
+    """
     return model[0].register_forward_hook(lambda layer, x, y: y.register_hook(lambda _: function()) and None)
 
 
@@ -89,7 +95,7 @@ def check_other_early_calls(rank, n):
         check_early_call(rank, pipeline, dtype)
 
 
-def test_bfloat16_shards_stochastic_codecs_and_later_stages_overlap_with_unchanged_results():
+def test_overlap_with_backward_preserves_results_for_bf16_stochastic_and_multi_stage_pipelines():
     run_on_gpus(4, check_other_early_calls, nodes=2, environment=EAGER)
 
 

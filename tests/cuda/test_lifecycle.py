@@ -86,7 +86,7 @@ def test_a_killed_peer_raises_in_the_next_step():
 
 
 def exit_normally():
-    """Run the exit handlers and end, as the interpreter does; a forked rank would skip them."""
+    """Run the `atexit` handlers and exit the process. A forked rank would otherwise exit without running them."""
     atexit._run_exitfuncs()
     os._exit(0)
 

@@ -108,7 +108,10 @@ def test_the_host_waits_for_the_scale_only_if_the_pipeline_needs_it(wrapper):
 
 
 def train_with_scaler(rank, wrapper, name, *, is_scaled=True):
-    """Return the weights and the scale after steps in which the scale grows, and one rank overflows once."""
+    """Train with a GradScaler, and return the final weights and loss scale.
+
+    With `is_scaled`, the loss scale grows during the run, and the gradients of rank 1 overflow in one step.
+    """
     model = wrap_model(wrapper, build_model())
     optimizer = build_sgd(model)
     scaler = torch.amp.GradScaler(init_scale=1024.0, growth_interval=2, enabled=is_scaled)

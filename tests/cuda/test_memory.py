@@ -68,7 +68,7 @@ def measure_gpt2_peak(name, **options):
     return max(measure_peaks(build_gpt2_shapes, "ddp", name, **options))
 
 
-def test_topk_needs_little_more_than_int8():
+def test_topk_peak_memory_exceeds_int8_by_at_most_half_the_gradient_size():
     assert measure_gpt2_peak("topk") - measure_gpt2_peak("int8") <= 0.5
 
 
@@ -78,7 +78,10 @@ def test_a_loss_scale_does_not_raise_the_peak(name):
 
 
 def measure_kept_memory(wrapper, pipeline):
-    """Return the most memory that a new model's training holds between steps, in gradient sizes, and the model."""
+    """Train a new model, and return ``(memory, model)``.
+
+    `memory` is the largest amount of GPU memory still allocated between steps, as a multiple of the gradient size.
+    """
     gc.collect()
     before = torch.cuda.memory_allocated()
     torch.manual_seed(0)

@@ -1,4 +1,4 @@
-"""Ranks that have the same leaf on different devices."""
+"""Tests pipeline calls in which a tensor is on the CPU on one rank and on a GPU on another."""
 
 from functools import partial
 

@@ -1,4 +1,7 @@
-"""``offload=True`` moves only what a step reads or writes, through pinned memory of a bounded size."""
+"""Tests offloading of pipeline state to the CPU with ``offload=True``.
+
+A step must copy only the tensors that it reads or writes, and must use a bounded amount of pinned memory.
+"""
 
 import math
 from dataclasses import dataclass
@@ -50,7 +53,10 @@ def halve(tree):
 
 
 def list_cases():
-    """Return pipelines, each with the step at which a rank's weights become NaN."""
+    """Return the test cases as ``(pipeline, nan_step)`` pairs.
+
+    `nan_step` is the step at which the test injects NaN into one rank's weights, or None for no injection.
+    """
     streaming, delayed = pc.streaming_diloco(4), pc.streaming_diloco(4, delay=1)
     return [
         (pc.chain(pc.diloco(3), MEAN), None),

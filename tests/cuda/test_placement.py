@@ -16,7 +16,10 @@ from tests.support import ranks
 
 
 def run_on_nodes(function, gpus_by_node, **arguments):
-    """Run ``function(rank, n, gpu, **arguments)`` with one rank on each of these GPUs. Every node has four."""
+    """Run ``function(rank, n, gpu, **arguments)`` with one rank per GPU index listed in `gpus_by_node`.
+
+    Each emulated node has four GPUs.
+    """
     places = [(node, index, gpu) for node, gpus in enumerate(gpus_by_node) for index, gpu in enumerate(gpus)]
     try:
         ranks.run(len(places), run_rank, {"function": function, "places": places, **arguments}, group=False, new=True)

@@ -22,7 +22,7 @@ def run_quickstart(rank: int, n: int, path: Path) -> str:
 
 
 @pytest.mark.parametrize("program", [TRAIN, EDITED["hook and stage"]], ids=["loop", "hook and stage"])
-def test_the_quickstart_prints_its_output_on_gpus(program: str, tmp_path: Path) -> None:
+def test_quickstart_output_on_gpus_matches_the_documented_output(program: str, tmp_path: Path) -> None:
     path = tmp_path / "train.py"
     path.write_text(program)
     assert run_on_gpus(2, run_quickstart, backend=None, environment=EAGER, path=path) == [OUTPUT, ""]

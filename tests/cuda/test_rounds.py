@@ -42,7 +42,10 @@ def test_members_join_and_average_their_updates(cluster, offload):  # noqa: F811
 
 
 def check_islands(rank, n, address, offload):
-    """Train two replica groups of two GPUs and return the weights. Each rank adds its group's index plus one."""
+    """Run elastic averaging between two replica groups of two GPUs, and return the distinct final weight values.
+
+    In place of training, the first group adds 1 to its weights and the second group adds 2.
+    """
     island, _ = dist.new_subgroups(2)
     model = torch.nn.parallel.DistributedDataParallel(build_layer(0.0, "cuda"), process_group=island)
     weight, events = model.module.weight.detach(), []

@@ -1,4 +1,4 @@
-"""DiLoCo between two nodes of two GPUs, each of which keeps half of the state."""
+"""Tests DiLoCo between two nodes of two GPUs, where each GPU stores half of its node's DiLoCo state."""
 
 import gc
 import warnings
@@ -51,7 +51,7 @@ def start_training():
 
 
 def measure(function):
-    """Return the result of `function`, and the memory at its peak and at its end, in units of the model."""
+    """Call `function`; return its result, and the peak and final GPU memory as multiples of the model size."""
     torch.cuda.reset_peak_memory_stats()
     result = function()
     torch.cuda.synchronize()
@@ -78,9 +78,10 @@ def measure_phases(rank, n):
 
 
 def test_each_of_a_nodes_two_ranks_holds_half_of_the_diloco_state():
-    """DiLoCo's global parameters and momentum take two model sizes if they are not divided.
+    """Check each rank's extra GPU memory when the two ranks of a node split the DiLoCo state.
 
-    During an outer step, a rank holds its old and new halves of that state, and half of the weights.
+    The full state (global parameters and momentum) is twice the model size, so each rank keeps one model size. An outer
+    step peaks at 2.5 model sizes: the rank's old state, its new state, and half of the weights.
     """
     limits = {"attach": 0, "first round": 2.5, "round": 2.5, "save": 1, "load": 2}  # `attach` precedes the gradients
     for phases in run_on_gpus(4, measure_phases, nodes=2, environment=WITHOUT_LARGE_VALUES):

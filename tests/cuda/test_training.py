@@ -122,7 +122,7 @@ def check_host_waits(rank, n, adapter):
 
 
 @pytest.mark.parametrize("adapter", ["ddp", "hook", "plain", "fsdp"])
-def test_only_a_stateful_pipeline_waits_for_the_device_and_once_a_step(adapter):
+def test_stateful_pipelines_cause_one_host_sync_per_step_and_stateless_ones_none(adapter):
     run_on_gpus(2, check_host_waits, environment=EAGER, adapter=adapter)
 
 

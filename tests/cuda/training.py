@@ -79,7 +79,10 @@ def train_on_cpu(n, steps):
 
 
 def train_diloco_on_cpu(replicas, steps):
-    """Return the float64 weights of DiLoCo every 2 steps, where each replica is a list of ranks."""
+    """Run a float64 DiLoCo reference on the CPU, with an outer step every 2 steps, and return the final weights.
+
+    `replicas` lists the ranks whose batches each model replica trains on.
+    """
 
     def take_step(model, optimizer, step, replica):
         losses = [compute_loss(model, make_batch(rank, step).double()) for rank in replicas[replica]]
@@ -99,7 +102,7 @@ def gather_weights(model):
 
 
 def measure_error(weights, expected):
-    """Return the distance between two vectors of weights, relative to how far training has moved `expected`."""
+    """Return the relative error ``norm(weights - expected) / norm(expected - initial_weights)``."""
     return float((weights - expected).norm() / (expected - gather_weights(build_model())).norm())
 
 
@@ -112,7 +115,11 @@ def assert_replicas_equal(weights):
 
 
 def attach_to_new_model(adapter, pipeline, **options):
-    """Return the model, its optimizer and the handle. `adapter` is a wrapper, or "hook" for `as_ddp_hook`."""
+    """Build a model that synchronizes with `pipeline`, and return ``(model, optimizer, handle)``.
+
+    `adapter` is "plain", "ddp", "fsdp" or "hsdp" to use `attach`. With "hook", the pipeline is registered through
+    `as_ddp_hook`, and the handle is None.
+    """
     model = wrap_model("ddp" if adapter == "hook" else adapter, build_model())
     optimizer = build_sgd(model)
     if adapter == "hook":
@@ -138,7 +145,10 @@ def finish_training(model, handle):
 
 
 def train_over_gloo(pipeline, steps):
-    """Return the weights that `pipeline` gives on the CPU, which the rest of the suite checks against float64."""
+    """Train with `pipeline` on the CPU over gloo, and return the weights as a reference for GPU runs.
+
+    Other tests check CPU training against float64 results.
+    """
     model = build_model()
     optimizer = build_sgd(model)
     handle = pc.attach(pipeline, model, optimizer, group=build_gloo_group())

@@ -39,7 +39,10 @@ def draw_batch(rank, step):
 
 
 def train_reference(replica_ranks, has_rounds):
-    """Return the weights after training one replica on the data of each of `replica_ranks`."""
+    """Train a float64 reference in one process, and return the first replica's final weights.
+
+    `replica_ranks` lists the ranks whose batches each model replica trains on. `has_rounds` adds DiLoCo outer steps.
+    """
     replicas = [build_model(torch.float64) for _ in replica_ranks]
     anchor = parameters_to_vector(replicas[0][0].parameters()).detach()
     for step in range(STEPS):
@@ -73,7 +76,7 @@ def start_engine(model, optimizer, stage, mpu=None, bucket=60, **config):
 
 
 def train(engine, steps=range(STEPS), before_step=lambda: None):
-    """Return the weights after `steps`."""
+    """Train the DeepSpeed `engine` for `steps`, and return its full weights as one float64 vector."""
     dtype = next(engine.parameters()).dtype
     for step in steps:
         engine.backward(engine(draw_batch(dist.get_rank(), step).to(dtype)).square().mean())
@@ -218,7 +221,7 @@ def train_between_nodes(pipeline, stage, groups):
 
 
 def resume_between_nodes(groups, folder):
-    """Stop between two rounds, and continue with a new engine."""
+    """Checkpoint a DiLoCo run between two outer steps, resume it in a new engine, and return the final weights."""
     engine, sync = start_between_nodes(DILOCO, 2, groups)
     train(engine, range(3))
     folder /= f"node{dist.get_rank() // 2}"
@@ -255,7 +258,7 @@ def nodes(tmp_path_factory):
 
 @pytest.mark.parametrize("stage", [1, 2, 3])
 @pytest.mark.parametrize("pipeline", REPLICAS)
-def test_zero_runs_within_nodes_and_a_pipeline_between_them(nodes, pipeline, stage):
+def test_intra_node_zero_with_an_inter_node_pipeline_matches_the_reference(nodes, pipeline, stage):
     for outcomes in nodes:
         assert_matches(outcomes[pipeline, stage], REPLICAS[pipeline], pipeline, 5e-3 if pipeline == "int8" else EXACT)
         assert not outcomes[pipeline, stage].warnings

@@ -11,6 +11,9 @@ def add_before_loop(program: str, lines: str) -> str:
 
 
 def replace_call(program: str, setup: str) -> str:
-    """Delete the four lines between backward() and step(), and run `setup` before the loop."""
+    """Return `program` with its explicit gradient synchronization replaced by `setup` code before the training loop.
+
+    The removed code is the four lines between ``backward()`` and ``optimizer.step()``.
+    """
     (call,) = re.findall(r"backward\(\)\n((?:.*\n){4}) *optimizer\.step", program)
     return add_before_loop(program.replace(call, ""), setup)

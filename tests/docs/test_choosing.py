@@ -22,7 +22,7 @@ def read_recommended(start, end):
     return {pc.parse(text) for text in texts}
 
 
-def test_plan_lists_the_general_recommendations_and_predicts_no_extra_steps():
+def test_generally_recommended_pipelines_are_plan_defaults_and_need_no_extra_training_steps():
     for pipeline in read_recommended("**Any training**", "**At a small cost"):
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
@@ -45,7 +45,10 @@ def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
 
 
 def read_gpu_advice():
-    """Return the recommendations of the page's GPU table, keyed by the setting's title in `predicted_steps`."""
+    """Parse the GPU table of docs/choosing.md into ``{"<job>, <gpu>": recommendation}``.
+
+    The keys match the titles of the settings in the `predicted_steps` benchmark.
+    """
     header, _, *rows = re.search(r"^\| GPUs .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
     jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
     for row in rows:

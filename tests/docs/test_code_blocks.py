@@ -40,7 +40,10 @@ def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[
 
 @pytest.fixture
 def single_rank(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set torchrun's variables for a page that creates a group. test_pasted_programs.py runs it on several ranks."""
+    """Set torchrun's environment variables for a single rank if the page's code calls `init_process_group`.
+
+    test_pasted_programs.py runs such pages on several ranks.
+    """
     if any("init_process_group" in block.text for block in read_blocks(page, "python")):
         variables = {"RANK": 0, "WORLD_SIZE": 1, "LOCAL_WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
         for name, value in variables.items():

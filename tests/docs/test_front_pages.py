@@ -1,4 +1,4 @@
-"""The README's example, its copy in the package's metadata, and the calls in the picture of docs/index.md."""
+"""Tests the README's example, the package's long description, and the code in the diagram of docs/index.md."""
 
 import re
 import shutil

@@ -188,7 +188,7 @@ def test_variants_of_the_faulty_snippets_fail_as_documented():
     assert format_outcome(outcomes()["9, a receive outstanding"])[0] == "rank 0: 0 1"
 
 
-def test_the_documented_torch_hook_exists_and_timeouts_match():
+def test_torchs_fp16_hook_exists_and_process_group_timeouts_are_as_documented():
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
     from torch.distributed.constants import default_pg_timeout
 

@@ -27,7 +27,10 @@ def test_every_link_has_a_target():
 
 
 def test_reference_style_links_are_defined_on_their_page():
-    """mkdocstrings resolves ``[text][ptcollect.name]``, but a repository viewer shows it as raw text."""
+    """Check that every Markdown link of the form ``[text][label]`` has its label defined on the same page.
+
+    mkdocstrings resolves ``[text][ptcollect.name]`` without a definition, but a repository viewer shows raw text.
+    """
     undefined = []
     for page in PAGES:
         prose = re.sub(r"`[^`]+`", "code", read_prose(page))

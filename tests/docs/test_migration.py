@@ -260,7 +260,10 @@ def test_allreduce_and_fp16_pipelines_match_torch_hooks_bitwise(rank: int, n: in
 
 @on_ranks(2)
 def test_power_sgd_matches_the_torch_hook(rank: int, n: int):
-    """Each local gradient has matrix rank 2, so rank-4 factors represent the mean exactly from any random start."""
+    """Check that the documented PowerSGD pipeline and torch's `powerSGD_hook` both return the mean gradient.
+
+    Each local gradient has matrix rank 2, so a rank-4 approximation of the mean is exact for any random initialization.
+    """
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
     theirs, ours = build_ddp_pair(powerSGD_hook.powerSGD_hook, state, pipelines()["powerSGD_hook"])
 

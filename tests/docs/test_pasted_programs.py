@@ -1,4 +1,4 @@
-"""The pages' code in a real job: on several ranks and nodes, with frozen and unused parameters."""
+"""Runs the documentation's code examples on several ranks and nodes, with frozen and unused parameters."""
 
 from __future__ import annotations
 
@@ -112,7 +112,10 @@ def test_the_custom_stages_of_the_guide_accept_missing_gradients(rank: int, n: i
 
 
 def run_guide(rank: int, n: int, page: Path, folder: Path) -> list[float]:
-    """Run the page unchanged, as on two nodes under torchrun, and return the parameters of its last model."""
+    """Run the Python blocks of a documentation page, and return the final parameters of its `model` variable.
+
+    The code runs unchanged, with the environment variables that torchrun would set on two nodes.
+    """
     os.chdir(folder)
     os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
     names: dict[str, Any] = {}

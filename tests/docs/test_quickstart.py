@@ -37,7 +37,7 @@ def test_the_script_runs_with_the_command_on_the_page(command, tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("edit", EDITED)
-def test_the_script_runs_after_an_edit(edit, tmp_path):
+def test_the_script_prints_the_documented_output_after_each_edit_that_the_docs_suggest(edit, tmp_path):
     path = tmp_path / "train.py"
     path.write_text(EDITED[edit])
     assert ranks.run(2, script, {"path": path, "options": ()}, group=False, new=True) == [OUTPUT, ""]

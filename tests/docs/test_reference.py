@@ -1,4 +1,4 @@
-"""The API reference links its cross-references, and shows the handle's methods for users."""
+"""Tests that the API reference renders cross-references as links, and lists the user-facing `Attachment` methods."""
 
 import inspect
 import re
@@ -29,7 +29,7 @@ def test_every_see_also_is_a_link(package):
         assert not re.findall(r"\b[Ss]ee\s+`[\w.]+`", text), identifier
 
 
-def test_names_link_to_entries_and_members_but_not_to_arguments(package):
+def test_api_names_in_docstrings_become_links_but_argument_names_do_not(package):
     assert {"RunOptions", "Attachment.finish", "sync_fsdp"} <= list_links(package["attach"])
     assert "adapters.attachment.Attachment.finish" in list_links(package["Attachment.averaged"])
     assert "diloco" in list_links(package["Pipeline.init"])

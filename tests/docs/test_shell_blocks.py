@@ -66,7 +66,7 @@ def run_python(rank, n, arguments, folder):
 
 @needs_posix
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each not in RUN_ELSEWHERE])
-def test_the_command_runs(command, tmp_path):
+def test_each_documented_shell_command_succeeds(command, tmp_path):
     match shlex.split(command):
         case ["make", target]:
             subprocess.run(["make", "--dry-run", target], cwd=ROOT, check=True, capture_output=True)

@@ -28,7 +28,7 @@ class Cluster:
         self.address, self.members = address, []
 
     def add(self, model, pipeline=MEAN, *, crew=None, **options):
-        """Start a member while the others keep stepping, and return once it has joined."""
+        """Add a worker to the elastic run, and return it once it has joined. Existing workers step in the meantime."""
         member = SimpleNamespace(model=model, events=[], crew=pc.lighthouse(self.address, **(crew or {})))
         options = {"every": 0.0, "log": member.events.append, "new": not self.members, **options}
         joining = in_thread(lambda: pc.rounds(pipeline, model, member.crew, **options), "join")

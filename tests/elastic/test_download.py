@@ -106,7 +106,7 @@ def test_the_download_raises_if_the_server_dies_mid_response(link, limit):
         download.result(30)
 
 
-def test_a_joining_worker_waits_for_a_slow_round_but_not_for_its_retries(server, monkeypatch):
+def test_state_download_waits_for_a_slow_round_but_raises_if_that_round_is_retried(server, monkeypatch):
     clock = iter(range(0, 10**9, 100))  # ten timeouts pass in a few requests
     monkeypatch.setattr(
         "ptcollect.elastic.state_server.time", type("Time", (), {"monotonic": clock.__next__, "sleep": id})

@@ -29,12 +29,12 @@ SAVED = Identity(id="b", trained=True)
         pytest.param((5, replace(SAVED, name="x")), (9, Identity("c", "x", since=1.0)), id="a named run from scratch"),
     ],
 )
-def test_the_highest_priority_run_state_is_chosen_even_against_a_majority(winner, loser):
+def test_workers_select_the_highest_priority_training_state_even_if_most_hold_another(winner, loser):
     states = [(rounds, identity.encode()) for rounds, identity in (winner, loser, loser)]
     assert {newest(order) for order in itertools.permutations(states)} == {states[0]}
 
 
-def test_only_an_untrained_run_merges_into_another():
+def test_a_worker_from_another_run_may_join_only_if_it_has_not_trained():
     assert Identity(id="b", since=200.0).find_conflict(RUNNING) is None
     assert "run b, the members to run a" in Identity(id="b", since=200.0, trained=True).find_conflict(RUNNING)
 

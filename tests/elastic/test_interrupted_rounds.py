@@ -1,4 +1,4 @@
-"""`rounds` when a worker misses a round, dies in one, or the network is partitioned."""
+"""Tests elastic training (`pc.rounds`) when a worker misses an averaging round or dies, or the network splits."""
 
 from __future__ import annotations
 
@@ -42,7 +42,11 @@ def test_a_worker_that_misses_a_round_keeps_its_error_feedback_residual():
 
 
 def fail_in_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
-    """Train while worker c either dies before it confirms the second round, or misses the peers' confirmation."""
+    """Train three elastic workers, and inject a failure on rank 2 at the end of the second averaging round.
+
+    With `dies`, rank 2 exits before it confirms the round's result to its peers. Otherwise, it sends its confirmation
+    but gets a `PeerLostError` in place of the peers' confirmations.
+    """
 
     def fail_confirmation(pending: Any, group: pc.Peers) -> None:
         del rounds._confirm_result  # only once

@@ -68,8 +68,8 @@ def free_ports() -> list[int]:
 def should_end_outage(outage: str, told: list[dict[str, Any]], begun: float) -> bool:
     """Return whether the simulated outage has lasted long enough.
 
-    No round can run without the lighthouse, so that outage lasts 2 s. With one worker missing, the other two must
-    complete a round.
+    An outage of the lighthouse server ends after 2 s, because no averaging round can run during it. An outage of one
+    worker ends once the other two workers have completed a round.
     """
     if outage == "the lighthouse dies":
         return time.monotonic() > begun + 2

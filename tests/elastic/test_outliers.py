@@ -10,7 +10,10 @@ from tests.elastic.cluster import list_events, make_layer
 
 
 def make_reports(*rows):
-    """Return a `Report` for each row of update norm, step count and, optionally, the baseline's norm and steps."""
+    """Build one worker's `Report` for outlier detection from each tuple in `rows`.
+
+    A tuple is ``(update_norm, steps)`` or ``(update_norm, steps, baseline_norm, baseline_steps)``.
+    """
     return [Report(0, 0, 10.0, *row) for row in rows]
 
 

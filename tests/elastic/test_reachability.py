@@ -111,9 +111,10 @@ def test_the_unreachable_one_of_two_workers_that_start_together_is_rejected(stac
 
 
 def announce(name, broken=""):
-    """Return the announcement of a worker that cannot reach the workers in `broken`.
+    """Build the status message (`Announcement`) of worker `name`, which cannot reach the workers in `broken`.
 
-    Uppercase names are established members, "j" is a joiner without state, and other names are new workers with state.
+    The name selects the worker's role. An uppercase name is an established member, "j" is a joining worker without
+    training state, and any other name is a new worker with training state.
     """
     made_at, rounds = Identity(since=float(name.isupper())).encode(), -1 if name == "j" else 0
     return Announcement(rounds, made_at, 0, 0.0, name, 1.0, "", "", "", "", [], dict.fromkeys(broken, "there:1"))

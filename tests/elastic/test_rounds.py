@@ -48,7 +48,10 @@ MEMBERS = ("ab", "ab", "abc", "", "abc", "bc", "bc")
 
 
 def train_with_changing_members(rank: int, n: int) -> dict[str, Any]:
-    """Train through this worker's last round; return its logged events and its global parameters' bytes by round."""
+    """Train one elastic worker while workers join and leave according to the schedule in `MEMBERS`.
+
+    The result includes the worker's logged events and, for each round, the global parameters as raw bytes.
+    """
     epochs = [i for i, names in enumerate(MEMBERS) if "abc"[rank] in names]
     last = sum(map(bool, MEMBERS[: epochs[-1] + 1]))
     torch.manual_seed(0)
@@ -113,7 +116,11 @@ def test_a_loaded_state_moves_to_the_models_device():
 
 
 class Unlucky:
-    """A fake membership service that reports this worker alone, then a dead peer, then peers one round ahead."""
+    """A fake membership service that makes a worker fail a round and then rejoin.
+
+    Its first response lists only this worker, and the second adds a dead peer. The third reports that the peers are one
+    round ahead, so the worker must download their state.
+    """
 
     def __init__(self) -> None:
         self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -213,7 +220,10 @@ class Alone:
 
 
 class Useless(Alone):
-    """A fake membership service that starts no round: it returns `answer`, raises it or, for None, never responds."""
+    """A fake membership service that never lets a worker join.
+
+    Each membership request returns `answer`. If `answer` is an exception the request fails, and if None it hangs.
+    """
 
     def __init__(self, answer: Gathering | OSError | None) -> None:
         super().__init__()
@@ -382,7 +392,10 @@ def test_step_starts_no_round_after_close():
 
 
 def close_during_a_round(rank: int, n: int) -> tuple[list[str], list[str]]:
-    """Close worker a during a round that worker b still completes; return the events and a's leftover threads."""
+    """Call `rounds.close()` on rank 0 during an averaging round, while rank 1 completes that round.
+
+    Return the names of this rank's logged events and, on rank 0, the names of any leaked threads.
+    """
     model, events, before = torch.nn.Linear(2, 1), [], threading.enumerate()
     torch.nn.init.zeros_(model.weight)
     torch.nn.init.zeros_(model.bias)
@@ -480,7 +493,7 @@ def test_peers_accepts_a_list_and_malformed_elastic_arguments_raise():
         pc.lighthouse("head:29510")
 
 
-def test_rounds_rejects_a_pipeline_without_an_outer_step_in_every_call():
+def test_rounds_rejects_a_pipeline_that_lacks_diloco_with_a_period_of_one():
     for sync in (pc.chain(pc.diloco(500), pc.ring_reduce()), pc.ring_reduce()):
         with pytest.raises(pc.PipelineError, match=r"expected chain\(diloco\(1\), ..., reducer\)"):
             pc.rounds(sync, torch.nn.Linear(1, 1), None)

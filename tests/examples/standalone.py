@@ -11,7 +11,10 @@ from tests.support.scripts import EXAMPLES, script
 
 
 def run_copy(name, *options, n=2, siblings=()):
-    """Return what the example prints on `n` ranks that have torchrun's environment. `siblings` are copied with it."""
+    """Run a copy of the example script `name` on `n` ranks, and return its printed output.
+
+    The ranks get torchrun's environment variables. `siblings` names other examples to copy into the same folder.
+    """
     arguments = {"name": name, "options": options, "siblings": siblings}
     return "".join(run(n, run_copy_on_rank, arguments, group=False, new=True))
 

@@ -1,7 +1,8 @@
-"""Tests that compressed training on digits is within one accuracy point of dense only with error feedback.
+"""Tests that compressed training on the digits dataset needs error feedback to match uncompressed accuracy.
 
-One point is 3.57 of the 357 test images. Measured with these seeds: dense and all trainings with error feedback
-recognise 345, topk(1 %) without it 308. Signs are covered by tests/transforms/test_error_feedback.py.
+The tolerance is one percentage point, or 3.57 of the 357 test images. With these seeds, uncompressed training and all
+runs with error feedback classify 345 images correctly, and topk(1 %) without error feedback classifies 308. Sign
+compression is covered by tests/transforms/test_error_feedback.py.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ def test_topk_without_error_feedback_fails_visibly(trained: dict[str, Training])
     ("name", "share"), [("int8", 0.27), ("int4", 0.15), ("sign", 0.042), ("topk(1 %)", 0.02), ("low_rank(2)", 0.11)]
 )
 def test_each_codec_sends_at_most_its_expected_fraction_of_dense_bytes(name: str, share: float):
-    """The bounds allow for extra quantization scales, because the tiny model's tensors get short blocks."""
+    """Check that a compressed step sends at most the fraction `share` of the bytes of an uncompressed step.
+
+    The limits allow for the overhead of quantization scales, which is high for this model's small tensors.
+    """
     sent, dense = (train(PIPELINES[each], Digits.load(), 1, Simulated) for each in (f"{name} + EF", "dense"))
     assert 0 < sent.bytes_per_step <= share * dense.bytes_per_step
 

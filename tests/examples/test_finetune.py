@@ -1,4 +1,7 @@
-"""The Hugging Face examples with a tiny model. Importing transformers takes seconds, so one subprocess has all runs."""
+"""Tests the Hugging Face example scripts with a tiny model.
+
+All runs start from one subprocess, because importing transformers takes seconds.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,10 @@ FILES = {
 
 
 def run_node(name: str, options: str, node: int, store: dist.Store | None, is_interrupted: bool) -> None:
-    """Run the example as a node of one rank, or without a `store` as a plain process."""
+    """Run examples/finetune.py in this process, and write its output to a log file.
+
+    With a `store`, the process is the only rank of `node` in a two-node job. Otherwise, it is not distributed.
+    """
     with Path(f"{name}-{node}.log").open("w") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
@@ -226,6 +232,6 @@ if __name__ == "__main__":
     run_cases()
 
 
-def test_a_new_run_uses_a_pipeline_without_state(folder):
+def test_the_default_pipeline_writes_no_ptcollect_state_to_checkpoints(folder):
     assert (folder / "default-0/checkpoint-6/model.safetensors").exists()
     assert not (folder / "default-0/checkpoint-6/ptcollect").exists()

@@ -1,4 +1,4 @@
-"""The search for GradScalers that the user has not passed."""
+"""Tests how ptcollect searches the Python heap for `GradScaler` objects that the user has not passed to it."""
 
 import gc
 

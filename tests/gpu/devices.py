@@ -1,4 +1,8 @@
-"""Runs tests on ranks with an emulated device or, with GPU_TESTS_ON=cuda, with CUDA (real or stand-in) and NCCL."""
+"""Runs multi-rank tests on an accelerator device.
+
+By default, the device is emulated. With GPU_TESTS_ON=cuda, the tests use CUDA and NCCL, either on real GPUs or on the
+emulated CUDA driver in tests/cuda/standins.
+"""
 
 import contextlib
 import os
@@ -60,7 +64,10 @@ def _connect(rank, n, backend):
 
 
 def allow_aborts():
-    """Stop reporting aborts of unfinished NCCL launches, which a failure causes, possibly later in another thread."""
+    """Allow this process to abort unfinished NCCL operations without failing the test.
+
+    Injected failures cause such aborts. The setting stays in effect, because another thread may abort later.
+    """
     findings.ignore("early abort")
     if DEVICE == "cuda":  # NCCL's watchdog may log the aborted launches
         hide_cpp_errors()

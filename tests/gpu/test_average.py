@@ -1,4 +1,4 @@
-"""`average` and the collectives on a device, in one node and in several."""
+"""Tests the `pc.average` reducer and its collectives on GPUs, on one node and across several nodes."""
 
 import contextlib
 import os

@@ -73,7 +73,10 @@ def test_large_dense_tensors_are_all_reduced_in_place_by_one_launch(n, dtype):
 
 
 def train(rank, n, sizes, pipeline, **options):
-    """Check that no gradient is lost in three steps under DDP, and return the requests of the last."""
+    """Run three DDP backward passes with `pipeline`, and return the communication requests of the last pass.
+
+    Also check that the error-feedback residuals account for the whole compression error.
+    """
     net = Net(sizes).to(DEVICE)
     model = nn.parallel.DistributedDataParallel(net, bucket_cap_mb=1e-3)
     handle, missing = pc.attach(pipeline, model, **options), 0
@@ -110,7 +113,7 @@ def check_two_levels(rank, n):
     assert sorted(sizes)[1:] == [1 << 15, 1 << 15, 45_056]
 
 
-def test_multi_node_buckets_are_aligned_pipelined_and_split_and_overlap_with_rank_weights():
+def test_multi_node_average_overlaps_buckets_aligns_chunks_and_splits_large_buckets():
     run_on_device(4, check_two_levels)
 
 

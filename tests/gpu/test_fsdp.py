@@ -115,7 +115,7 @@ def check_two_roots(rank, n):
     assert (len(reads), handle.metrics()["skipped"]) == (2, 1)
 
 
-def test_a_step_reads_the_loss_scale_once_and_an_overflow_stays_within_its_fsdp_root():
+def test_two_fsdp_models_each_read_the_loss_scale_once_and_overflow_independently():
     run_on_device(2, check_two_roots)
 
 

@@ -1,4 +1,4 @@
-"""Checkpoints and derivatives of tensors on a device."""
+"""Tests checkpointing and differentiation of pipelines whose tensors are on a GPU."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""Training setups on a device, against plain DDP."""
+"""Tests that GPU training with ptcollect matches plain DDP in several training setups."""
 
 import copy
 import warnings

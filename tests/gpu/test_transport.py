@@ -49,9 +49,9 @@ def take_step(ddp):
 
 
 def assert_launch_order(expected):
-    """Check the order of the collectives that the emulated NCCL has recorded.
+    """Check that the emulated NCCL backend launched the collectives in the `expected` order.
 
-    The stand-in GPUs record no order, but they deadlock if the ranks' orders differ.
+    With GPU_TESTS_ON=cuda, no order is recorded and this checks nothing. Ranks whose orders differ deadlock instead.
     """
     assert not EMULATED or [owner for owner, _ in emulated_nccl.launches] == expected
 
@@ -66,7 +66,7 @@ def check_launch_order(rank, n):
 
 
 @needs_counters
-def test_each_bucket_is_launched_whole_before_the_next_collective_of_backward():
+def test_a_buckets_nccl_launches_are_not_interleaved_with_user_collectives_in_backward():
     run_on_device(3, check_launch_order)
 
 

@@ -17,7 +17,11 @@ TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generato
 
 
 def cases(ranks=2, **options):
-    """Return a decorator that runs ``check(folder, **options)`` on `ranks` ranks, combining options like `on_ranks`."""
+    """Return a decorator that parametrizes a `check_*` function and sets its world size to `ranks`.
+
+    Each keyword in `options` lists the values of one argument. The values are combined into cases as for the `on_ranks`
+    test marker, and each case runs as ``check(folder, **case)``.
+    """
 
     def mark(check):
         combinations = [

@@ -1,4 +1,7 @@
-"""`save_state` and `load_state` of accelerate: on the main process alone, on separate disks, and with an EMA."""
+"""Checks ptcollect with accelerate's `save_state` and `load_state`.
+
+The cases include saving on the main process only, nodes without a shared disk, and an EMA of the weights.
+"""
 
 import gc
 

@@ -34,13 +34,16 @@ DENSE, INT8, DILOCO = PIPELINES.values()
 
 
 def count_calls(setup, job):
-    """Return the expected number of pipeline calls. Lightning's FSDP2 strategy reduces both micro-batches of a step."""
+    """Return how many times a training run is expected to synchronize gradients.
+
+    The count doubles for Lightning with FSDP2, which synchronizes after each of a step's two micro-batches.
+    """
     return 16 if job.sharded and setup == "Lightning" else 8
 
 
 @functools.cache
 def train_plain(setup):
-    """Return a run without ptcollect, which several checks compare with."""
+    """Train with the framework `setup` without ptcollect, and return the result as a baseline for the checks."""
     return train(setup, Job(None, Path(f"plain-{setup}").resolve()))
 
 

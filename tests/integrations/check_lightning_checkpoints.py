@@ -1,4 +1,7 @@
-"""Lightning's checkpoints under DiLoCo, with the state in the file (`gather`) and in a folder beside it."""
+"""Checks Lightning checkpoints of DiLoCo training.
+
+With `gather`, ptcollect's state is stored in the checkpoint file. Otherwise, it is stored in a folder next to the file.
+"""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""Callbacks that average the weights over time. Under DiLoCo each rank has its own average."""
+"""Checks Lightning's weight-averaging (EMA) callbacks under DiLoCo, where each rank has a different moving average."""
 
 import copy
 
@@ -55,7 +55,10 @@ class DictEMA(TensorEMA):
 
 
 def fit_average(kind, order, *callbacks, **options):
-    """Return the final average, which WeightAveraging copies into the model."""
+    """Train with DiLoCo and a weight-averaging callback, and return the final moving average of the weights.
+
+    Lightning's built-in `WeightAveraging` copies its average into the model, so that result is read from the model.
+    """
     ema = {"module": ModuleEMA, "tensors": TensorEMA, "dict": DictEMA}.get(kind, pl.callbacks.WeightAveraging)()
     pair = [SyncCallback(PIPELINES["diloco"]), ema]
     trainer = fit(*(pair if order == "sync_first" else pair[::-1]), *callbacks, validates=True, **options)

@@ -1,4 +1,4 @@
-"""DiLoCo between two nodes of two ranks, each of which holds half of the state."""
+"""Checks the framework integrations with DiLoCo between two nodes, where each rank stores half of its node's state."""
 
 from contextlib import contextmanager
 from unittest import mock
@@ -21,8 +21,8 @@ DILOCO = "chain(diloco(3), average())"
 def connect_nodes(small_model):
     """Yield the inter-node process group of two emulated nodes.
 
-    In this context, the ranks of a node divide the DiLoCo state of any model with more than `small_model` parameters,
-    in small slices.
+    The context also lowers two size limits, so that the ranks of a node split the DiLoCo state even of a tiny test
+    model. The state is split if the model has more than `small_model` parameters.
     """
     with mock.patch.object(step_state, "SMALL_MODEL", small_model), mock.patch.object(slices, "_UNIT", 4):
         yield dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0]
@@ -37,7 +37,11 @@ def check_slices_resume(setup, folder):
 
 @cases(4)
 def check_a_second_fit_continues_with_frozen_layers(folder):
-    """Check a second `fit` after freezing so much that the trainable parameters fall below the slicing threshold."""
+    """Check that a second `fit` with a frozen layer gives the same weights with sharded and unsharded DiLoCo state.
+
+    The ranks of a node shard the state only above a certain model size. Freezing the layer takes the number of
+    trainable parameters below that size.
+    """
     results = []
     for small_model in (100, 1000):
         with connect_nodes(small_model) as group:

@@ -1,4 +1,4 @@
-"""Saves of the Trainer that are interrupted, rotate older checkpoints away, or happen on one rank only."""
+"""Checks how the Hugging Face Trainer saves checkpoints: interrupted saves, rotation, and saves on only one rank."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -33,7 +33,11 @@ def make_independent_trainer(out, callback, **options):
 
 
 def interrupt_stage(patch, trainer, stage):
-    """Make this rank's next save fail at `stage`. The two files that mark completion are left half written."""
+    """Make this rank's next checkpoint save fail at `stage`.
+
+    The stages "part" (this rank's ptcollect state) and "trainer_state" write the files that mark a checkpoint as
+    complete. Failing at either stage leaves a truncated file.
+    """
 
     def write_half_a_part(state, file):
         file.write(b"PK")

@@ -74,7 +74,7 @@ def run_rank(index, size, folder, cases):
 
 
 def run_cases(size, folder, cases):
-    """Run `cases` on `size` ranks, which are replaced after a failure."""
+    """Run `cases` in `size` forked processes. If a case fails, start new processes for the remaining cases."""
     context = multiprocessing.get_context("fork")
     while cases:
         processes = [context.Process(target=run_rank, args=(index, size, folder, cases)) for index in range(size)]

@@ -25,6 +25,9 @@ def list_contexts() -> list[int]:
 
 
 def count_overlapping_launches() -> int:
-    """Return how many NCCL launches of this process the current stream does not wait for."""
+    """Return the number of this process's NCCL launches that can overlap with work on the current CUDA stream.
+
+    A launch counts if the current stream has not been made to wait for it.
+    """
     awaited = load_driver().standin_count_jobs_before(torch.cuda.current_stream().cuda_stream)
     return read_counters()["nccl launches"] - awaited

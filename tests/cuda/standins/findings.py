@@ -47,7 +47,10 @@ _reported: set[tuple[str, str]] = set()
 
 @contextlib.contextmanager
 def capture(*kinds: str) -> Iterator[list[Finding]]:
-    """Yield a list that collects these kinds of problems, or "host wait", from all threads instead of logging them."""
+    """Yield a list that collects the GPU emulator's reports of the given `kinds`, which are then not logged.
+
+    A kind is a problem such as "race", or "host wait" for host-device synchronizations. All threads are covered.
+    """
     captured: list[Finding] = []
     _captures.append((kinds, captured))
     try:

@@ -27,7 +27,7 @@ _SIGNATURES = {  # the result, then the arguments
 
 @functools.cache
 def load_driver() -> ctypes.CDLL:
-    """Return the library that `run` has preloaded in place of the CUDA driver."""
+    """Return a ctypes handle to the emulated CUDA driver, which the `run` launcher script has preloaded."""
     driver = ctypes.CDLL("libcuda.so.1")
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(driver, name)

@@ -1,6 +1,7 @@
-"""Computes the results of Triton kernels on the stand-in GPUs.
+"""Computes the results of Triton kernels on the emulated GPUs.
 
-A kernel is compiled and launched, which does nothing, and then runs in Triton's interpreter.
+Each kernel is compiled and launched as usual, but the emulated launch computes nothing. Triton's interpreter then runs
+the kernel on the CPU to produce the results.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ class DeviceMemory:
         return getattr(self.host_memory, name)
 
     def load(self, pointers: np.ndarray, mask: np.ndarray, other: np.ndarray, dtype: Any) -> np.ndarray:
-        """Read where `mask` is set."""
+        """Read emulated GPU memory at `pointers` where `mask` is true, and return `other` elsewhere."""
         pointers = self._map_to_host(pointers, mask, np.dtype(dtype).itemsize, writes=False)
         return self.host_memory.load(pointers, mask, other, dtype)
 
     def store(self, pointers: np.ndarray, values: np.ndarray, mask: np.ndarray) -> None:
-        """Write where `mask` is set."""
+        """Write `values` to emulated GPU memory at `pointers` where `mask` is true."""
         self.host_memory.store(self._map_to_host(pointers, mask, values.itemsize, writes=True), values, mask)
 
     def _map_to_host(self, pointers: np.ndarray, mask: np.ndarray, itemsize: int, *, writes: bool) -> np.ndarray:
@@ -78,7 +79,7 @@ def install() -> None:
 
 
 def _compile_in_turn(*args: Any, **options: Any) -> Any:
-    """Let one rank of a launch compile at a time, so that the others find the kernel in Triton's cache."""
+    """Compile a Triton kernel under a file lock, so that one rank compiles it and the other ranks hit the cache."""
     with Path(os.environ["STANDIN_DIR"], f"compiling {os.getppid()}").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         return _compile(*args, **options)
@@ -114,14 +115,17 @@ def _interpret_kernel(kernel: JITFunction, args: tuple[Any, ...], grid: Any, opt
 
 
 def _interpret_call(function: JITFunction, *args: Any, **options: Any) -> Any:
-    """Run a function that a kernel calls."""
+    """Run a `triton.jit` helper function in Triton's interpreter when a kernel calls it."""
     if function.fn.__module__ not in _patched_modules:
         _patch_until_launch_ends(function.fn)
     return interpreter.InterpretedFunction(function.fn).rewrite()(*args, **options)
 
 
 def _patch_until_launch_ends(function: Callable[..., Any]) -> Any:
-    """Patch triton.language. The compiler needs it back unchanged, so all patches are undone in reverse order."""
+    """Patch `triton.language` so that Triton's interpreter can run `function`.
+
+    All patches are undone in reverse order after the kernel launch, because the compiler needs the original module.
+    """
     _patched_modules.add(function.__module__)
     _patch_scopes.append(_patch_language(function))
     return interpreter._LangPatchScope()

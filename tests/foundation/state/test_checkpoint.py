@@ -185,7 +185,10 @@ def test_resuming_in_new_processes_matches_uninterrupted_training(way):
 @pytest.mark.parametrize("way", ["together", "one file"])
 @pytest.mark.parametrize("step", [6, 7])
 def test_the_mean_residual_is_preserved_at_a_smaller_or_larger_world_size(step, way):
-    """Residuals are compared by their mean over the ranks, because the pipeline averages the gradients."""
+    """Check that resuming at another world size preserves the mean of the ranks' error-feedback residuals.
+
+    The mean is the quantity to preserve because the pipeline averages the gradients.
+    """
     before, after = run_with_restarts()[step - 1], run_with_restarts()[step]
     before = [ranks.get("together", ranks) for ranks in before]
     after = [ranks[way] for ranks in after]
@@ -267,7 +270,10 @@ def test_reshard_preserves_the_total_residual_of_a_sum_reducer():
 
 
 def test_survivors_of_a_lost_rank_must_reshard_their_states():
-    """A state records its world size, so `reshard` can preserve each surviving residual's contribution to the mean."""
+    """Check that pipeline states from four ranks are rejected on three ranks until they are passed to `reshard`.
+
+    Each state records its world size, which lets `reshard` preserve the residual's contribution to the mean gradient.
+    """
     sync = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.all_to_all_avg())
     states = pc.simulate(sync, [gradients(rank, 0) for rank in range(4)]).states
     with pytest.raises(

@@ -60,13 +60,16 @@ def save_and_load_shards(rank, n, folder):
     return pc.read_checkpoint(SYNC, params, folder, group=group)["error_feedback"]["residual"]["w"][0].item()
 
 
-def test_each_shard_reads_its_own_part(tmp_path):
+def test_read_checkpoint_gives_each_rank_the_residual_of_its_own_shard(tmp_path):
     assert run(4, save_and_load_shards, {"folder": tmp_path}) == [1, 2, 3, 4]
 
 
 @on_ranks(4)
 def test_a_state_stays_valid_when_the_number_of_sharded_mesh_dims_changes(rank, n):
-    """This happens when a mixture-of-experts weight, sharded on two mesh dims, has no gradient in some steps."""
+    """Check that a pipeline state stays usable when a tensor sharded on an extra mesh dimension appears or disappears.
+
+    For example, a mixture-of-experts weight that is sharded on two mesh dimensions has no gradient in some steps.
+    """
     mesh = init_device_mesh("cpu", (1, 2, 2), mesh_dim_names=("replicate", "shard", "expert"))
     dense = {"w": DTensor.from_local(torch.full((2,), 1.0 + rank // 2), mesh["shard"], [Shard(0)])}
     expert = {"e": DTensor.from_local(torch.ones(1, 1), mesh["shard", "expert"], [Shard(0), Shard(1)])}
@@ -129,7 +132,10 @@ def test_loaded_state_tensors_move_to_the_devices_that_init_chooses():
 
 @on_ranks(2, pipeline=("int8", "recipes.muloco(3)"))
 def test_training_continues_during_an_asynchronous_save(rank, n, pipeline, tmp_path):
-    """The save must snapshot its tensors: residuals change in place, and DiLoCo's state refers to the live weights."""
+    """Check that training during `dcp.async_save` does not alter the checkpoint being written.
+
+    The save must copy its tensors, because residuals change in place and DiLoCo's state aliases the model's weights.
+    """
     has_trained = threading.Event()
 
     class LateWriter(dcp.FileSystemWriter):

@@ -29,9 +29,9 @@ def join_stage(n, layout):
 
 
 def make_successor(training, pipeline, model, group):
-    """Return a new run on `model` that is ready to load the handle checkpoint of `training`.
+    """Create a new training run on `model`, into which the ptcollect checkpoint of the run `training` can be loaded.
 
-    For "int8", the weights and optimizer state are copied, because that handle does not restore them.
+    The "int8" pipeline's checkpoint does not restore weights or optimizer state, so these are copied from `training`.
     """
     successor = Run(pipeline, model, group)
     if pipeline == "int8":
@@ -85,7 +85,7 @@ def resume_sharded_stages(rank, n, dims, first_pipeline):
 
 
 @pytest.mark.parametrize(("dims", "first_pipeline"), [("data", "dense"), (("data", "shard"), "sqrt8")])
-def test_fsdp_pipeline_stages_gather_one_checkpoint_only_if_all_are_stateful(dims, first_pipeline):
+def test_pipeline_parallel_fsdp_stages_share_a_checkpoint_only_if_all_have_sync_state(dims, first_pipeline):
     run(4, resume_sharded_stages, {"dims": dims, "first_pipeline": first_pipeline}, new=True)
 
 
@@ -179,7 +179,10 @@ def test_loading_with_another_number_of_pipeline_parallel_stages_raises(rank, n,
 
 @on_ranks(4)
 def test_a_format_2_checkpoint_with_one_key_per_pipeline_stage_loads(rank, n, tmp_path):
-    """In format 2, every process group numbers its per-rank entries from 0, without a per-group offset (band)."""
+    """Check that a checkpoint in the old format 2 loads if each pipeline-parallel stage was saved under its own key.
+
+    In format 2, every process group numbers its per-rank entries from 0, without a per-group offset.
+    """
     stage, group = join_stage(n, "contiguous")
     key, place, state = f"sync{stage}", group.get_local_rank(), make_feedback_state(4 * rank)
     saved = {"step": 1, "ranks": 2, "common": ({"error_feedback": {}}, {"format": 2})}
@@ -210,7 +213,10 @@ def make_shards(mesh, seed):
 
 
 def exchange_through_files(saved, mesh, folder):
-    """Write one file per shard on the first replica; return this rank's shard's checkpoint and the other's."""
+    """Save one checkpoint file per tensor-parallel shard, and load both files on every rank.
+
+    Only the first data-parallel replica writes. The returned list starts with the checkpoint of this rank's shard.
+    """
     shard = mesh["tensor"].get_local_rank()
     if mesh["data"].get_local_rank() == 0:
         torch.save(saved, folder / f"shard{shard}.pt")

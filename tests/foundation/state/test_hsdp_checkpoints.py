@@ -47,7 +47,10 @@ def sum_gradients(model, steps):
 
 
 def read_residual(model):
-    """Return the mean residual of the replicas, as a flat tensor, by sending it with zero gradients."""
+    """Return the error-feedback residual, averaged over the replicas, as a flat tensor.
+
+    Backward passes with zero gradients flush the residual into the synchronized gradients, which are then summed.
+    """
     return sum(flatten(run_backward(model, factor=0.0)) for _ in range(8))
 
 
@@ -150,7 +153,11 @@ def test_loading_hsdp_residuals_into_a_handle_with_an_explicit_group_raises(rank
 
 @on_ranks(4)
 def test_local_steps_resume_in_the_middle_of_a_round(rank, n, tmp_path):
-    """DCP saves one copy of the replicated model, so the handle must restore each replica's diverged weights."""
+    """Check that DiLoCo under HSDP resumes exactly from a checkpoint saved between two outer steps.
+
+    The replicas' weights differ at that point, but DCP saves only one copy of the model. ptcollect's own checkpoint
+    entry must therefore restore each replica's weights.
+    """
     runs = []
     for _ in range(2):
         model = shard(build_mesh(2, 2))

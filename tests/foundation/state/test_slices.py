@@ -1,4 +1,4 @@
-"""Checkpoints of DiLoCo's state, which the ranks of a node hold in slices."""
+"""Tests checkpoints of DiLoCo state that is split among the ranks of a node, with one slice per rank."""
 
 import io
 import shutil
@@ -52,7 +52,7 @@ def through_file(state):
 
 
 def save(way, handle, folder):
-    """Save `handle`, and return a function that loads that into another."""
+    """Save a checkpoint of `handle` in the layout `way`; return a function that loads it into another handle."""
     if way == "parts":
         save_part(handle, folder)
         dist.barrier()
@@ -70,7 +70,7 @@ WAYS = ("one file", "folder", "gathered folder", "parts")
 
 @on_ranks(4, way=("folder", "parts"))
 @pretend_large
-def test_a_layer_that_is_frozen_on_resuming_gets_its_whole_state(rank, n, way):
+def test_diloco_state_is_fully_restored_for_a_layer_frozen_before_resuming(rank, n, way):
     with share_folder() as folder:
         run = Run().train(range(3))
         load, expected = save(way, run.handle, folder), read_whole_state(run)
@@ -207,7 +207,7 @@ def test_edits_of_the_state_take_effect(rank, n):
 
 @on_ranks(4, case=(("first rank", 2), ("first rank", None), ("first of each node", 2)))
 @pretend_large
-def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, case):
+def test_state_slices_missing_from_a_checkpoint_are_reinitialized_with_one_warning(rank, n, case):
     savers, size = case
     run, reference = Run().train(range(3)), Reference(2, 2).train(range(3))
     run.handle.load_state_dict(run.handle._handle.state)  # only slices, as `handle.state` of release 0.5
@@ -270,7 +270,7 @@ def test_read_checkpoint_joins_the_slices(rank, n):
 
 @on_ranks(4)
 @pretend_large
-def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
+def test_a_node_saved_before_an_outer_step_adopts_the_state_of_a_node_saved_after_it(rank, n):
     run = Run().train(range(3))
     early = through_file(run.handle.state_dict(gather=False))
     late = through_file(run.train([3]).handle.state_dict(gather=False))
@@ -288,9 +288,9 @@ def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
 
 @on_ranks(write_slices.RANKS, version=range(5, FORMAT + 1), size=(2, 1))
 @pretend_large
-def test_the_slices_of_every_format_load(rank, n, version, size):
+def test_sliced_diloco_state_loads_from_every_checkpoint_format(rank, n, version, size):
     def read(saved):
-        """Return the common entries and the mean residual."""
+        """Return the checkpoint's DiLoCo state, and its error-feedback residuals averaged over the nodes."""
         own = [saved[f"rank{node}"][0]["error_feedback"]["residual"] for node in range(saved["ranks"])]
         return saved["common"][0]["diloco"], {name: sum(each[name] for each in own) / len(own) for name in own[0]}
 
@@ -338,7 +338,10 @@ def test_read_checkpoint_joins_the_slices_that_release_0_5_consolidated(rank, n,
 @on_ranks(4)
 @pretend_large
 def test_a_folder_of_consolidated_slices_loads_through_one_file(rank, n, tmp_path):
-    """Release 0.5 wrote such a folder from ``consolidate(pipeline, handle.state, group)``."""
+    """Check that a DCP folder of per-rank DiLoCo state slices loads after conversion with `dcp_to_torch_save`.
+
+    Release 0.5 wrote such folders from ``consolidate(pipeline, handle.state, group)``.
+    """
     run, file = Run().train(range(2)), tmp_path / f"{rank}.pt"
     handle = run.handle
     saved = pc.consolidate(handle.pipeline, handle._handle.state, handle._arguments.group)

@@ -105,7 +105,10 @@ def gradient(rank: int, step: int, path: str) -> torch.Tensor:
 @pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("sync", SYNCS)
 def test_a_residual_is_kept_while_its_parameter_has_no_gradient(sync, steps):
-    """The sum of all inputs equals the sum of all outputs plus the residuals, computed in float64."""
+    """Check that error feedback loses nothing when a parameter has no gradient in some steps.
+
+    In float64, the sum of all input gradients must equal the sum of all outputs plus the final residuals.
+    """
     n, states = 3, [SYNCS[sync].init({"a": torch.zeros(6, 7)})] * 3
     undelivered: dict[str, torch.Tensor] = {}
     for step, names in enumerate(STEPS[steps]):

@@ -167,13 +167,17 @@ def test_batched_pipelines_match_simulate_in_several_dtypes(sync, dtype):
 
 
 @pytest.mark.parametrize("front", [pc.chain(), EF, ef21()], ids=repr)
-def test_a_rank_without_neighbours_encodes_nothing(front):
+def test_compressed_gossip_with_an_isolated_rank_matches_simulate(front):
     compare(pc.chain(front, INT8, pc.gossip_avg(first_pair())), 3)
 
 
 @pytest.mark.parametrize(("store", "last"), [("int8", RING), ("bf16", RING), ("int8", custom_mean())], ids=str)
 def test_compressed_residual_storage_under_vmap_matches_simulate(store, last):
-    """The residual of "middle" is below the size threshold for compression per rank, but above it when stacked."""
+    """Check that `pc.vmap` matches `simulate` when error feedback stores its residuals in compressed form.
+
+    Only residuals above a size threshold are compressed, and the threshold must apply per rank. The tensor "middle"
+    tests this: it exceeds the threshold only when stacked over the ranks.
+    """
     sync = pc.chain(pc.error_feedback(0.9, mix=0.5, store=store), BUCKETS, pc.compress("int4"), last)
     compare(sync, 2, batched=last is RING, shapes=SHAPES | {"w": (65, 65), "middle": (3000,)})
 

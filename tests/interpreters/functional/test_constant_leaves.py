@@ -29,7 +29,7 @@ def test_a_rank_whose_leaf_does_not_require_grad_still_contributes_to_its_peers_
 
 
 @on_ranks(2, is_missing=[False, True])
-def test_a_rank_with_only_a_placeholder_takes_part_in_backward(rank, n, is_missing):
+def test_a_rank_whose_only_input_is_none_or_constant_still_takes_part_in_backward(rank, n, is_missing):
     leaf = torch.ones(1, requires_grad=rank == 0)
     (10**rank * SUM(None if rank and is_missing else leaf, differentiable=True, missing="zeros")).backward()
     assert leaf.grad is None if rank else leaf.grad == 11

@@ -38,9 +38,11 @@ def stacked_mean(x, weight=None):
 
 
 def run_programs(x, mean, grad=func.grad, jvp=func.jvp):
-    """Return several kinds of derivatives (grad, MAML, weight, HVP and JVP) of functions that call `mean`.
+    """Differentiate several test functions that average across ranks with `mean`, and return the results by name.
 
-    `x` is one rank's input or, with `stacked_mean`, all ranks' stacked inputs; a sum then covers all ranks' losses.
+    The results are a gradient, a MAML meta-gradient, a gradient with respect to the averaging weight, an HVP and a JVP.
+    `x` is one rank's input. If `mean` is the reference `stacked_mean`, `x` stacks all ranks' inputs, and the losses are
+    summed over the ranks.
     """
 
     def loss(p):

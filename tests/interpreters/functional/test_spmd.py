@@ -30,7 +30,7 @@ def wait_until_gone(pids):
         time.sleep(0.05)
 
 
-def test_a_closure_trains_after_the_parent_ran_backward():
+def test_spmd_ranks_can_run_backward_after_the_parent_process_has_run_backward():
     model, inputs = torch.nn.Linear(3, 1), torch.randn(8, 3)
     (expected,) = torch.autograd.grad(model(inputs).square().mean(), model.weight)
 
@@ -144,7 +144,7 @@ def look_for_gpus_and_launch(rank, n):
 
 
 @pytest.mark.skipif(not torch.version.cuda, reason="needs a CUDA build of torch")
-def test_ranks_can_use_the_driver_after_the_parent_looked_for_gpus():
+def test_ranks_can_use_cuda_after_the_parent_called_cuda_is_available():
     assert run(1, look_for_gpus_and_launch, group=False, new=True) == [[False]]
     discard(1)
 

@@ -95,7 +95,7 @@ def test_a_persistent_random_generator_gives_each_virtual_rank_different_values(
     torch.testing.assert_close(pc.vmap(sync)(X).sum(0), X.sum(0) + noise)  # gossip keeps the sum
 
 
-def test_outside_a_pipeline_only_key_generators_draw_the_same_values_on_all_ranks():
+def test_random_values_under_vmap_differ_by_rank_unless_the_generator_comes_from_a_key():
     def draw(generator):
         return pc.vmap(lambda _: torch.rand(3, generator=generator()))(X)
 

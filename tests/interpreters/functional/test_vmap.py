@@ -39,7 +39,7 @@ def find_mesh(sync):
 
 
 @pytest.mark.parametrize("index", range(len(ROWS)), ids=[row.id for row in ROWS])
-def test_results_match_the_oracle(index):
+def test_built_in_pipelines_under_vmap_match_the_reference_implementation(index):
     row = ROWS[index]
     other = ("strided", "complex", "narrow", "dataclass", "empties")[index % 5]
     for name, n in (("mixed", max(4, row.ranks)), (other, max(1 + index % 3, row.ranks))):

@@ -26,7 +26,7 @@ def test_the_reported_step_time_includes_compute(params, bandwidth):
 
 
 @pytest.mark.parametrize(("latency", "plans", "warnings"), [("1ms", 1, 0), ("1s", 2, 1)])
-def test_a_second_plan_is_made_only_if_latency_may_dominate(latency, plans, warnings):
+def test_the_latency_warning_costs_an_extra_plan_call_only_on_high_latency_links(latency, plans, warnings):
     link = pc.Link("100mbit", latency)
     with mock.patch.object(candidates, "plan", wraps=pc.plan) as plan:
         (row,) = candidates.compare([("dense", pc.parse("dense"))], "1M", world=4, link=link)

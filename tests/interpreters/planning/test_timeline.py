@@ -28,7 +28,7 @@ def test_message_times_follow_the_links_bandwidth_latency_and_overhead():
     assert run.seconds == [3.0, 1.25, 2.5]
 
 
-def test_no_port_carries_two_messages_at_a_time():
+def test_a_simulated_rank_sends_one_message_and_receives_one_message_at_a_time():
     trees = [{str(i): torch.ones(1000 * (i + 1)) for i in range(7)}] * 5
     for pipeline in (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_reduce(), pc.broadcast(root=1)):
         messages = pc.simulate(pipeline, trees, link=LINK).timeline.messages
@@ -42,7 +42,7 @@ def test_no_port_carries_two_messages_at_a_time():
                 ports[rank] = end
 
 
-def test_the_spans_of_a_rank_do_not_overlap():
+def test_timeline_intervals_of_one_rank_do_not_overlap():
     run = timeline()
     for rank in range(3):
         spans = sorted((span.start, span.end) for span in run.spans if span.rank == rank)

@@ -25,7 +25,7 @@ class Network(ExitStack):
     """A context manager that creates loopback connections and channels, and closes them on exit."""
 
     def connect(self, count):
-        """Return the near ends and the far ends of `count` connections."""
+        """Open `count` loopback TCP connections, and return the lists of client sockets and server sockets."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(count)]
         for stream in (stream for pair in pairs for stream in pair):
@@ -137,7 +137,7 @@ def test_an_error_while_reading_is_reported_and_spares_other_channels(network):
     check_delivery(*others)
 
 
-def test_a_selector_that_fails_ends_its_channels(network):
+def test_an_error_in_select_fails_the_pending_receive(network):
     source, target = map(network.open_channel, network.connect(1))
     check_delivery(source, target)
     message, selector = target.receive(8, None, 1), target._pollers.receiving._selector
@@ -194,7 +194,10 @@ def test_a_forked_child_has_its_own_threads_and_leaves_the_parents_channels_open
 @needs_linux("only Linux paces a socket")
 @pytest.mark.parametrize("count", [1, 3])
 def test_tcp_pacing_is_enabled_only_with_several_connections_per_peer(network, count):
-    """The Linux kernel paces a socket whose maximum pacing rate is not the default, so the test reads that rate."""
+    """Check that a channel enables TCP pacing on its sockets only if it has more than one connection.
+
+    The test reads each socket's maximum pacing rate, because Linux paces a socket when that rate is not the default.
+    """
 
     def read_maximum_rate(stream):
         return struct.unpack("112xQ", stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 120))[0]

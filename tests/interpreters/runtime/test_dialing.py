@@ -128,7 +128,7 @@ def test_running_out_of_descriptors_at_any_point_fails_all_ranks_and_leaks_nothi
 
 
 @on_ranks(3)
-def test_a_failed_dial_ends_the_wait_of_all_ranks(rank, n):
+def test_a_refused_connection_on_one_rank_raises_on_all_ranks(rank, n):
     with (
         mock.patch.object(dialing, "start_dial", side_effect=ConnectionRefusedError("no") if rank == 2 else start_dial),
         pytest.raises(UnreachableError, match=r"c cannot connect to a at 127.0.0.1, port \d+: no"),

@@ -1,4 +1,4 @@
-"""Groups, subgroups and meshes of real ranks."""
+"""Tests pipeline calls on process groups, subgroups and device meshes, with one real process per rank."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_subgroups_are_called_by_their_members_only(rank: int, n: int):
 
 
 @on_ranks(3, 4)
-def test_subgroups_work_whatever_groups_were_used_before(rank: int, n: int):
+def test_overlapping_subgroups_average_correctly_in_either_order(rank: int, n: int):
     pairs = [[left, left + 1] for left in range(n - 1)]
     groups = [dist.new_group(pair) for pair in pairs]
     for turn in (pairs, pairs[::-1]):

@@ -49,7 +49,7 @@ def test_ranks_connect_only_to_peers_that_they_exchange_messages_with(rank, n):
 
 
 @on_ranks(6, failing=(0, 3))
-def test_a_rank_that_waits_to_connect_learns_of_a_failure(rank, n, failing):
+def test_a_peers_exception_propagates_to_a_rank_that_is_waiting_to_connect(rank, n, failing):
     @pc.reducer(same_peers=True)
     async def swap_with_opposite(x, comm):
         if comm.rank == failing:

@@ -156,7 +156,7 @@ def test_bench_measures_both_directions_of_every_striped_link(rank, n):
 
 
 class MinimalStore(dist.Store):
-    """A custom store that cannot append or compare."""
+    """A `dist.Store` that implements only `set`, `get` and `check`, and lacks `append` and `compare_set`."""
 
     def __init__(self):
         super().__init__()

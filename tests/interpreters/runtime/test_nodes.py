@@ -10,7 +10,10 @@ from tests.support.nodes import launch_as
 
 
 def count_locally(hosts, rank, *sizes):
-    """Return the true ``LOCAL_RANK`` of `rank`, and its host's number of ranks under each name of `sizes`."""
+    """Return the ``LOCAL_RANK`` and ``LOCAL_WORLD_SIZE`` environment variables for `rank`, given each rank's host.
+
+    `sizes` names additional variables that are also set to the local world size.
+    """
     count = hosts.count(hosts[rank])
     return {"LOCAL_RANK": hosts[:rank].count(hosts[rank])} | dict.fromkeys(("LOCAL_WORLD_SIZE", *sizes), count)
 

@@ -108,7 +108,7 @@ def test_a_host_name_resolves_to_its_first_address_that_can_be_bound(resolved, e
 
 
 @needs_hash_store
-def test_the_host_of_the_store_learns_its_address_from_a_peer(monkeypatch):
+def test_the_rank_hosting_the_store_uses_the_local_address_that_routes_to_a_peer(monkeypatch):
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
     store, routes = dist.HashStore(), [{"master": "127.0.1.1", "192.0.2.2": "192.0.2.1"}, {"master": "192.0.2.2"}]

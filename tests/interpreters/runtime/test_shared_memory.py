@@ -196,7 +196,7 @@ def test_another_users_process_gets_no_shared_memory_and_does_not_block_the_hand
 
 
 @on_ranks(3)
-def test_memory_stays_bounded_if_a_sender_could_run_ahead(rank, n):
+def test_shared_memory_stays_bounded_if_the_sender_is_faster_than_the_receiver(rank, n):
     x = torch.full((1 << 20,), float(rank))
     DENSE(x)
     gc.collect()
@@ -230,7 +230,7 @@ def test_a_forwarded_buffer_is_released_to_its_owner_without_further_exchanges(r
 
 
 @on_ranks(2)
-def test_each_call_reuses_the_blocks_of_the_call_before(rank, n):
+def test_repeated_calls_reuse_one_shared_memory_block(rank, n):
     DENSE(torch.ones(9))
     with mock.patch.object(Arena, "_create_block", autospec=True, side_effect=Arena._create_block) as create:
         for _ in range(30):
@@ -290,7 +290,7 @@ def return_loans(arenas):
             arenas[lender].end_loan(number)
 
 
-def test_a_forwarded_block_is_reused_only_after_its_last_borrower(arenas):
+def test_a_forwarded_buffer_is_reused_only_after_the_last_receiver_releases_it(arenas):
     last = pass_on(arenas, 1, 2, pass_on(arenas, 0, 1, arenas[0].allocate_bytes(9000).fill_(7)))
     return_loans(arenas)
     other = arenas[0].allocate_bytes(9000)
@@ -323,7 +323,7 @@ def test_idle_pages_go_back_to_the_system(arenas, monkeypatch):
     assert measure_shared_mib() - before < 8
 
 
-def test_blocks_are_reused_where_their_pages_cannot_be_given_back(arenas, monkeypatch):
+def test_shared_memory_blocks_are_reused_even_if_madvise_cannot_free_their_pages(arenas, monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 0)
     monkeypatch.setattr(mmap, "MADV_REMOVE", 9999)  # the kernel refuses it, as gVisor does the real one
     loans = []
