@@ -105,7 +105,7 @@ def test_chunked_topk_matches_eager_bitwise(codec, numel, kind, seed):
 
 
 @pytest.mark.parametrize("codec", [codecs.bf16(), codecs.fp16()], ids=repr)
-def test_casts_round_like_torch_around_every_16_bit_float(codec):
+def test_16_bit_casts_match_torch_at_every_rounding_boundary(codec):
     halves = torch.arange(-(2**15), 2**15, dtype=torch.int16).view(codec.dtype)
     assert_same_bits(
         [codec.decode(codec.encode(halves.float().nan_to_num(0, 0, 0), KEY), 2**16, codec.dtype)],
@@ -136,7 +136,7 @@ def test_fp4_rounds_like_the_eager_code_around_every_tie(form, scale):
     assert_same_bits([try_hop(codec, Hop(Row.over(x)))], [eager])
 
 
-def test_int2_sums_in_the_eager_order():
+def test_int2_kernel_sums_in_the_same_order_as_the_eager_code():
     # The last element of each block is at the threshold, so the last bit of the sum decides its code.
     rows = draw_values("normal", 128 * 500, 0).view(-1, 128)
     rows[:, -1] = rows[:, :-1].double().abs().sum(1) * 1.25 / (128 - 1.25)

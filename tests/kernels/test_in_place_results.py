@@ -1,4 +1,7 @@
-"""Test writing results in place: in channels_last, in bfloat16, and into gradients after the call has ended."""
+"""Test that kernels write reduction results directly into the destination tensors.
+
+The tests cover channels_last and bfloat16 tensors, and writes to gradients that are deferred until the reduction ends.
+"""
 
 import contextlib
 import copy
@@ -66,7 +69,7 @@ def test_channels_last_inputs_give_identical_results_and_keep_their_strides(redu
     assert [leaf.stride() for leaf in got.trees[0]] == [leaf.stride() for leaf in strided[0]]
 
 
-def test_a_bfloat16_result_saturates_and_its_excess_enters_the_residual():
+def test_an_overflowing_bfloat16_result_is_clamped_and_the_excess_is_kept_in_the_residual():
     largest = torch.full((600,), torch.finfo(torch.bfloat16).max, dtype=torch.bfloat16)
     pipeline = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce())
     state = pipeline.init(largest)

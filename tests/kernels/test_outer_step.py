@@ -1,4 +1,4 @@
-"""Test that DiLoCo's fused outer step matches the eager code bitwise, and overwrites only the call's own buffers."""
+"""Test that DiLoCo's fused outer step matches the eager code bitwise, and does not overwrite the caller's tensors."""
 
 import copy
 

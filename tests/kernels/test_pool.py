@@ -40,7 +40,7 @@ def allocate_results(sizes=(2, 3, 4)):
     return [pool.allocate(size << 20, torch.uint8, CPU) for size in sizes]
 
 
-def test_allocations_above_the_idle_limit_are_reused_in_every_call(monkeypatch):
+def test_regularly_used_blocks_stay_pooled_even_above_the_idle_memory_limit(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
     monkeypatch.setattr(pool, "PATIENCE", 5)
     for call in range(10):

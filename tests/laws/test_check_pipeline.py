@@ -53,7 +53,7 @@ class shares_state(declared):
 
 
 @on_ranks(3, stage=(eager(), declared()))
-def test_a_transform_that_makes_ranks_differ_resumes_exactly(rank, n, stage):
+def test_a_transform_with_rank_dependent_results_resumes_correctly_from_a_checkpoint(rank, n, stage):
     sync = pc.chain(pc.diloco(1, outer=pc.sgd(0.5)), stage, RING)
     moves = torch.randn(4, n, 2, generator=torch.Generator().manual_seed(0))
     expected = previous = torch.zeros(n, 2)
@@ -86,7 +86,10 @@ class remembers(pc.Transform):
 
 
 class keeps_input(pc.Pipeline):
-    """A faulty pipeline whose state aliases its input. A transform would not do, because its state is copied."""
+    """A deliberately faulty pipeline that stores its input tensors in its state without copying them.
+
+    It subclasses `Pipeline` because the library copies the state of a `Transform`, which would hide the fault.
+    """
 
     keepers = property(lambda self: (self,))
 
@@ -173,7 +176,7 @@ def test_stages_that_require_a_mesh_or_a_codec_pass():
     check_pipeline(pc.chain(pc.compress("topk"), before(lambda x, tree, comm: comm.codec.ratio), RING))
 
 
-def test_a_python_float_in_the_state_may_differ_by_rounding():
+def test_check_pipeline_tolerates_rounding_differences_in_python_floats_in_the_state():
     class remembers_norm(before):
         stateful = True
 
@@ -187,7 +190,7 @@ def test_a_python_float_in_the_state_may_differ_by_rounding():
     check_pipeline(pc.chain(remembers_norm(None), RING), ranks=5)
 
 
-def test_a_reducer_that_reads_the_step_must_declare_it():
+def test_check_pipeline_rejects_a_reducer_that_reads_the_step_without_declaring_uses_step():
     with pytest.raises(AssertionError, match="declare uses_step"):
         check_pipeline(pc.reducer(consensus=False, averages=False)(rotate)(), ranks=4)
 
@@ -247,7 +250,7 @@ async def mean_of_node_means(x, comm):
     ("faulty", "nodes", "law"),
     [(mean_within_node(), 2, "agreement on 4"), (mean_of_node_means(), ["a", "a", "b"], "true declarations on 3")],
 )
-def test_a_fault_that_needs_several_nodes_is_found(faulty, nodes, law):
+def test_check_pipeline_with_the_nodes_option_detects_multi_node_bugs(faulty, nodes, law):
     check_pipeline(faulty)
     with pytest.raises(AssertionError, match=f"law of {law} ranks with nodes="):
         check_pipeline(faulty, nodes=nodes)

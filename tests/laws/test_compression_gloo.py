@@ -57,7 +57,11 @@ PIPELINES: tuple[pc.Pipeline, ...] = (
 
 
 def count_steps(pipeline: pc.Pipeline) -> int:
-    """Return the number of steps to run: 3 if the pipeline depends on the step, else 2, so that state is reused."""
+    """Return the number of steps for which to test `pipeline`.
+
+    Two steps check that the state carries over. A pipeline that reads the step count or has `skip_nonfinite` gets
+    three.
+    """
     return 3 if pipeline.uses_step or "skip_nonfinite" in pipeline.state_names else 2
 
 

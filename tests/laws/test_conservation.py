@@ -1,4 +1,7 @@
-"""Test conservation under error feedback (law 6): n times the results plus the residuals equal the summed inputs."""
+"""Test that error feedback loses no part of the gradients (law 6 in docs/design.md).
+
+Over all steps on n ranks, n * (sum of the results) + (sum of the final residuals) must equal the sum of the inputs.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ PACKINGS = {
 
 
 def with_feedback(packing: str, codec: pc.Codec, reducer: pc.Pipeline) -> tuple[pc.Pipeline, int]:
-    """Return a pipeline with error feedback, and the approximation rank to assume in its rounding error bound."""
+    """Build an error-feedback pipeline from `codec`, `reducer` and the stages in ``PACKINGS[packing]``.
+
+    Return the pipeline and the rank of its low-rank approximation, which the tests need to compute their tolerance.
+    """
     stages, rank = PACKINGS[packing]
     return pc.chain(pc.error_feedback(), *stages(codec), reducer), rank
 
@@ -68,7 +74,7 @@ MEMORIES = {
 
 
 @pytest.mark.parametrize("codec", CODECS[::2], ids=repr)
-def test_error_feedback_loses_only_what_decay_mix_and_keep_specify(codec):
+def test_error_feedback_with_decay_options_conserves_the_decayed_gradient_sum(codec):
     turn = CODECS.index(codec)
     decay, mix, keep = memory = list(MEMORIES.values())[turn % len(MEMORIES)]
     stages, rank = list(PACKINGS.values())[turn // 2 % len(PACKINGS)]
@@ -348,7 +354,11 @@ def test_piecewise_transfers_residuals_between_stages_by_parameter_path():
 
 
 def draw_wide_gradients(rank: int, step: int) -> dict[str, Tensor]:
-    """Return gradients without the bf16 and integer leaves, whose rounding an uncompressed piece would not record."""
+    """Return the sample gradients of one rank and step, with only the float32 and float64 tensors.
+
+    The bf16 and integer tensors are omitted because an uncompressed `piecewise` phase does not record their rounding
+    errors in a residual.
+    """
     return {path: leaf for path, leaf in gradients(rank, step).items() if path not in ("half", "steps")}
 
 

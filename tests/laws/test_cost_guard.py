@@ -48,7 +48,10 @@ class Traffic:
 
 
 def ring(n: int, wire: Callable[[int], int], buckets: int = 1) -> Traffic:
-    """Return the traffic of a ring: 2(n-1) rounds of one message, which holds one of n encoded chunks."""
+    """Return one rank's expected traffic in a ring all-reduce.
+
+    Each bucket is split into `n` chunks and takes 2(n-1) rounds. Each round sends one encoded chunk.
+    """
     rounds = 2 * (n - 1) * buckets
     return Traffic(rounds, rounds, rounds * wire(NUMBERS // buckets // n))
 
@@ -65,13 +68,19 @@ def gather(n: int, wire: Callable[[int], int], buckets: int = 1) -> Traffic:
 
 
 def native(n: int, buckets: int = 1) -> Traffic:
-    """Return the traffic of the native all-reduce, which is counted as a ring's messages in a single round."""
+    """Return one rank's expected traffic in the backend's native all-reduce.
+
+    It is counted as the same messages and bytes as a ring all-reduce, but as only one round per bucket.
+    """
     whole = ring(n, float32, buckets)
     return Traffic(buckets, whole.messages, whole.bytes, collectives=buckets)
 
 
 def count_low_rank_traffic(n: int, rank: int, leaves: int) -> Traffic:
-    """Return the traffic of `low_rank`: one ring for P (rows x rank) and one for Q (columns x rank per leaf)."""
+    """Return one rank's expected traffic for `low_rank`, which runs a ring all-reduce for each PowerSGD factor.
+
+    Factor P has ``ROWS * rank`` elements in total, and factor Q has ``COLUMNS * rank`` elements per tensor.
+    """
     p, q = ROWS * rank // n, leaves * COLUMNS * rank // n
     return Traffic(4 * (n - 1), 4 * (n - 1), 2 * (n - 1) * 4 * (p + q))
 
@@ -95,7 +104,10 @@ def sign(numel: int) -> int:
 
 
 def one_percent(numel: int) -> int:
-    """Return the bytes of top-1%: a float32 and a 4-byte index per entry (2 bytes if `numel` is at most 65536)."""
+    """Return the encoded size in bytes of a top-k payload that keeps 1% of `numel` elements.
+
+    Each kept element takes a float32 value and an index. An index takes 2 bytes if `numel` is at most 65536, else 4.
+    """
     return round(0.01 * numel) * (4 + (4 if numel > 2**16 else 2))
 
 
@@ -163,7 +175,7 @@ def test_check_option_sets_how_often_the_consistency_check_runs(check: str, step
 
 @dataclass(frozen=True)
 class Costs:
-    """The memory use and the posted requests of a pipeline's third call."""
+    """The memory use and the communication operations of one pipeline call, measured after two warm-up calls."""
 
     memory: Memory
     posted: Posted

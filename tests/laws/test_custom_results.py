@@ -1,4 +1,7 @@
-"""Test that without a loss scale, a custom stage's result is kept unless NaN would enter the state (law 12)."""
+"""Test when a custom stage may turn non-finite gradients into a finite result (law 12 in docs/design.md).
+
+Without loss scaling, the stage's result is returned unchanged, unless the step would store NaN in the pipeline state.
+"""
 
 import math
 
@@ -95,7 +98,7 @@ def check_scaler_on_one_rank(rank, n):
     assert vote()(x).item() == 1
 
 
-def test_hidden_overflow_becomes_nan_on_all_ranks_while_any_rank_has_a_grad_scaler():
+def test_a_custom_stage_cannot_hide_an_overflow_if_any_rank_has_a_grad_scaler():
     ranks.run(2, check_scaler_on_one_rank, new=True)
 
 

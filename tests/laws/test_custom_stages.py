@@ -1,4 +1,8 @@
-"""Test that purity, equal results across adapters and NaN propagation (laws 1, 7, 12) hold with custom stages."""
+"""Test that the library's guarantees also hold for user-defined stages.
+
+A call has no side effects, all training adapters give equal results, and NaN propagates to all ranks. These are laws 1,
+7 and 12 in docs/design.md.
+"""
 
 import copy
 import math
@@ -60,7 +64,7 @@ def test_nan_propagates_through_custom_stages_under_vmap(name):
     assert result["weight"].isnan().flatten(1).any(1).all()
 
 
-def test_nan_flags_add_no_payload_round_on_gloo_and_one_all_reduce_on_nccl():
+def test_nan_propagation_costs_no_extra_round_on_gloo_and_one_extra_all_reduce_on_nccl():
     trees = [draw(rank, 0) for rank in range(2)]
     plain, custom = pc.chain(pc.bucketize(), pc.average()), HIDING["lion"]
     assert pc.simulate(custom, trees, **SCALED).rounds == pc.simulate(plain, trees).rounds
@@ -100,7 +104,7 @@ def test_nan_dropped_by_a_robust_reducer_is_not_restored_by_a_later_stage():
     assert run.trees[0]["weight"].isfinite().all()
 
 
-def test_the_first_state_shares_no_memory_with_the_parameters():
+def test_the_initial_state_shares_no_memory_with_the_parameters():
     class anchored(delayed):
         def init(self, inner, params):
             return {"old": dict(params), "inner": inner.begin(params)}

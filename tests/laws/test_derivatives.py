@@ -21,7 +21,10 @@ def draw(n):
 
 
 def oracle_jacobian(row, x):
-    """Return the Jacobian of the float64 reference, which ignores codecs, by central differences."""
+    """Return the expected Jacobian at `x` of the pipeline in the test case `row`.
+
+    It is computed by central differences of the float64 reference implementation, which ignores compression.
+    """
 
     def evaluate(inputs):
         return torch.stack([rank[0].value for rank in oracle.expected(row.steps, list(inputs))]).flatten()

@@ -47,10 +47,10 @@ ALL_TREES = {"chain(bucketize(64), ring_reduce())", "all_reduce()"}
 
 
 def select_cases(n: int, *trees: str) -> Iterator[tuple[int, str]]:
-    """Yield the pipeline index and the pytree name of each case to run on `n` ranks.
+    """Yield the pipeline index and the input pytree's name for each test case to run on `n` ranks.
 
-    Each pipeline runs on 2, 3 or 4 ranks; mesh pipelines need two nodes of two. The pipelines cycle through `trees`, or
-    by default through the pytrees with many kinds of leaves.
+    Each pipeline is tested at one world size: 2, 3 or 4. Pipelines that need a mesh get 4 ranks, as two nodes. Inputs
+    are assigned round-robin from `trees`, which defaults to the pytrees that contain many kinds of tensors.
     """
     for row, each in enumerate(ROWS):
         if n == (4 if each.mesh else max(2 + row % 3, each.ranks)):
@@ -61,12 +61,16 @@ def select_cases(n: int, *trees: str) -> Iterator[tuple[int, str]]:
                 yield row, turns[row // 3 % len(turns)]
 
 
-def test_pipelines_selected_to_run_on_all_pytrees_exist():
+def test_the_all_trees_constant_names_only_existing_pipelines():
     assert {row.id for row in ROWS} >= ALL_TREES
 
 
 def assert_matches_simulator(got: Any, row: int, tree: str, rank: int, n: int) -> None:
-    """Assert that `got` matches the simulator bitwise, or the reference up to rounding if the backend does the sum."""
+    """Assert that a real rank's result `got` is bitwise identical to the simulator's result.
+
+    A native all-reduce chooses its own summation order, so its result is instead compared with the float64 reference,
+    within a tolerance.
+    """
     where = f"{ROWS[row].id} on tree {tree!r}"
     want = simulate_row(row, tree, n).trees[rank]
     if "all_reduce" in ROWS[row].id:

@@ -84,7 +84,10 @@ def run(row: Row, tree: str, n: int, step: int = 0) -> Run:
 
 
 def runs(row: Row) -> Iterator[Run]:
-    """Yield runs of `row` on every kind of leaf and a quarter of the containers, at world sizes that vary by row."""
+    """Simulate the pipeline of the test case `row` on a range of inputs, and yield a `Run` for each call.
+
+    The inputs cover every kind of tensor and a quarter of the container types. The world sizes vary between cases.
+    """
     index = [*PIPELINES, *STATEFUL].index(row)
     for i, tree in enumerate([*LEAF_TREES, *CONTAINER_TREES[index % 4 :: 4]], index):
         n = max(WORLD_SIZES[i % len(WORLD_SIZES)], row.ranks)
@@ -164,7 +167,10 @@ def difference(old: Tensor | None, new: Tensor | None) -> str | None:
 
 
 def no_longer_repeats(old: Tensor, new: Tensor) -> bool:
-    """Return whether an expanded leaf became dense, as it may when a ring sums its elements in different orders."""
+    """Return whether the input `old` is an expanded (stride 0) tensor while the result `new` is contiguous.
+
+    This is allowed because a ring all-reduce may sum the repeated elements in different orders, making them unequal.
+    """
     return 0 in old.stride() and new.is_contiguous()
 
 
@@ -178,7 +184,7 @@ def test_an_expanded_leaf_stays_expanded_if_all_elements_are_summed_in_the_same_
         assert result.tolist() == [[1.5] * 3, [2.5] * 3]
 
 
-def test_strides_survive_a_function_that_does_not_keep_them():
+def test_results_keep_the_input_strides_even_if_a_stage_makes_them_contiguous():
     inputs = [{"w": torch.arange(12.0).reshape(3, 4).T + rank} for rank in range(2)]
     dense = pc.stateless(lambda tree: {"w": tree["w"].contiguous()})
     for pipeline in (dense, pc.chain(dense, pc.ring_reduce()), pc.chain(pc.ring_reduce(), dense)):
@@ -385,7 +391,7 @@ def test_law_8_gather_and_broadcast_report_exact_byte_counts(codec, dtype, width
 
 
 @SIZES
-def test_law_8_native_all_reduce_is_counted_as_a_ring(numel, n):
+def test_law_8_native_all_reduce_reports_the_byte_count_of_a_ring_all_reduce(numel, n):
     sent = simulate_on_ones(pc.all_reduce(), None, numel, n, torch.float32)
     assert sum(sent.bytes) == 2 * (n - 1) * numel * 4
     half = simulate_on_ones(pc.all_reduce(), "bf16", numel, n, torch.float32)

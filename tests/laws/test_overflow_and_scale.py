@@ -76,7 +76,7 @@ def test_law_12_nan_and_inf_leave_the_state_unchanged(pipeline: pc.Pipeline, n: 
         states = run.states
 
 
-def test_law_12_nan_flag_is_sent_only_if_the_result_does_not_reach_all_ranks():
+def test_law_12_nan_propagation_sends_extra_bytes_only_if_ranks_get_different_results():
     # A result that all ranks share carries the NaN itself. A flag is sent only if some rank could miss the NaN.
     tree = {"w": torch.ones(8)}
 

@@ -54,14 +54,14 @@ def compute_reference(pipeline, steps, warmup, nodes=None):
         ("topk(0.25)", torch.float64, None),
     ],
 )
-def test_the_error_matches_a_float64_loop(pipeline, dtype, nodes):
+def test_measure_update_error_matches_a_float64_reference(pipeline, dtype, nodes):
     steps = draw_steps(ranks=4, dtype=dtype)
     optimizer = functools.partial(AdamW, lr=0.5, weight_decay=0.5)  # neither affects the error
     errors = measure_update_error(pipeline, steps, optimizer, nodes=nodes, warmup=2)
     assert errors == pytest.approx(compute_reference(pipeline, steps, 2, nodes), rel=1e-3)
 
 
-def test_sqrt8_stays_within_3_percent_beside_outliers_and_int8_does_not():
+def test_update_error_with_gradient_outliers_is_below_3_percent_for_sqrt8_but_not_int8():
     steps = draw_steps(steps=24, outlier=300.0)
     for step in steps:
         for tree in step:
@@ -73,14 +73,14 @@ def test_sqrt8_stays_within_3_percent_beside_outliers_and_int8_does_not():
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch.optim.Muon")
-def test_the_error_depends_on_the_optimizer():
+def test_doubling_the_gradients_causes_an_update_error_with_sgd_but_not_muon():
     steps = [[{"layers": [tree["w"]]} for tree in step] for step in draw_steps()]
     doubled = pc.chain(pc.average(), pc.scale(2.0))
     assert measure_update_error(doubled, steps, SGD, warmup=0) == pytest.approx({"layers.0": 1.0})
     assert measure_update_error(doubled, steps, torch.optim.Muon, warmup=0) == {"layers.0": 0.0}
 
 
-def test_the_gradients_are_unchanged():
+def test_measure_update_error_does_not_modify_the_input_gradients():
     steps = draw_steps()
     original = copy.deepcopy(steps)
     optimizer = functools.partial(SGD, momentum=0.9, nesterov=True, foreach=True)  # it writes to .grad
@@ -89,7 +89,7 @@ def test_the_gradients_are_unchanged():
 
 
 @pytest.mark.parametrize("pipeline", ["sqrt8", "int8"])
-def test_a_generator_may_use_autograd_and_its_earlier_steps_are_freed(pipeline):
+def test_measure_update_error_accepts_a_gradient_generator_and_frees_consumed_gradients(pipeline):
     weight = torch.ones(8, requires_grad=True)
     storages = []
 
@@ -106,7 +106,7 @@ def test_a_generator_may_use_autograd_and_its_earlier_steps_are_freed(pipeline):
     assert list(measure_update_error(pipeline, generate_steps(), AdamW, warmup=1)) == ["w"]
 
 
-def test_none_on_some_ranks_counts_as_zeros():
+def test_a_gradient_that_is_none_on_some_ranks_counts_as_zeros():
     steps = draw_steps()
     steps[0][0]["w"].zero_()
     expected = compute_reference("int8", steps, 1)
@@ -114,7 +114,7 @@ def test_none_on_some_ranks_counts_as_zeros():
     assert measure_update_error("int8", steps, AdamW, warmup=1) == pytest.approx(expected, rel=1e-3)
 
 
-def test_none_on_all_ranks_skips_the_step():
+def test_a_gradient_that_is_none_on_all_ranks_skips_the_optimizer_step():
     steps = draw_steps()
     expected = compute_reference("int8", [[{"w": tree["w"]} for tree in step] for step in steps[1::2]], 0)
     for index, step in enumerate(steps):

@@ -1,4 +1,4 @@
-"""Test that a string such as "false" never enables a boolean option, and that a string for a number raises."""
+"""Test options that are given as strings: "false" never enables a boolean option, and numeric options raise."""
 
 from __future__ import annotations
 
@@ -143,9 +143,9 @@ def check_option(name, option):
 
 
 def check_all_options():
-    """Check how every boolean option handles strings.
+    """Check how every boolean option of the public API handles string values.
 
-    This imports the frameworks, so it runs in tests/integrations/check_library.py.
+    The check imports third-party training frameworks, so it is called from tests/integrations/check_library.py.
     """
     options = set(find_boolean_options())
     assert options > EXEMPT | {("codecs.int8", "stochastic"), ("RunOptions", "donate")}

@@ -24,7 +24,7 @@ def deprecated(advice):
 
 
 @pytest.mark.parametrize("name", ["int8", "int4", "ternary", "randk"])
-def test_a_seed_selects_the_random_stream(name):
+def test_deprecated_codec_seed_argument_warns_and_still_seeds_the_encoding(name):
     make, options = getattr(pc.codecs, name), {} if name == "randk" else {"stochastic": True}
     with deprecated(f"call {name} without it") as caught:
         codecs = [make(seed=seed, **options) for seed in (0, 1, 1, 2)]
@@ -66,7 +66,7 @@ class reads_comm(pc.Transform):
 
 
 @on_ranks(1, 3)
-def test_a_transform_reads_its_comm_without_a_warning(rank, n):
+def test_using_the_comm_argument_in_a_transform_gives_no_deprecation_warning(rank, n):
     result = pc.chain(reads_comm(), pc.all_gather_avg())(torch.full((3,), 1.001 if n > 1 else 1.0))
     assert result.tolist() == [rank, n, sum(range(n))]
 

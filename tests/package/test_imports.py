@@ -70,5 +70,5 @@ def test_parameters_named_comm_are_annotated_as_comm():
     assert {ast.unparse(argument.annotation) for argument in arguments} <= {"Comm", "Any"}
 
 
-def test_only_public_names_are_listed():
+def test_dir_of_the_package_lists_only_public_names():
     assert set(dir(pc)) == set(pc.__all__)

@@ -52,7 +52,7 @@ def find_python(stamp: Path) -> str:
     return (stamp.parent / "bin/python").resolve().name
 
 
-def test_a_first_install_states_its_size_and_shows_the_output_of_pip(stamp: Path) -> None:
+def test_a_first_install_prints_the_download_size_and_the_output_of_pip(stamp: Path) -> None:
     output = install(stamp, "first", failing="pip")
     assert output.index("GB to download") < output.index("details from pip")
 

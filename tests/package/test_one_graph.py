@@ -1,4 +1,7 @@
-"""Test that a call traced as one operator, by ``fullgraph=True`` or `make_fx`, matches eager results and state."""
+"""Test that pipeline calls traced by ``torch.compile(fullgraph=True)`` or `make_fx` match eager results and state.
+
+Each pipeline call appears in the traced graph as a single operator.
+"""
 
 # ruff: noqa: PLW0108  (the tracers need a function around each call)
 
@@ -118,7 +121,7 @@ def test_traced_collectives_keep_their_order_even_if_results_are_unused(rank: in
 
 
 @on_ranks(2)
-def test_a_call_on_a_constant_is_not_folded(rank: int, n: int):
+def test_a_collective_on_a_constant_tensor_is_not_constant_folded(rank: int, n: int):
     def add_ranks(x: Tensor) -> Tensor:
         return x + SUM(torch.tensor(rank + 1.0))
 
@@ -263,7 +266,7 @@ def test_make_fx_supports_a_tensor_loss_scale_and_rejects_untraceable_calls(rank
 
 
 @on_ranks(2)
-def test_make_fx_graph_keeps_its_pipeline_alive_but_the_call_registry_does_not(rank: int, n: int):
+def test_traced_pipelines_are_kept_alive_only_by_their_graphs(rank: int, n: int):
     x, before = draw(4), set(compiled._calls)
     graph = make_fx(lambda x: pc.ring_reduce("sum")(x), tracing_mode="fake")(x)
     gc.collect()
@@ -296,7 +299,7 @@ def test_importing_defines_no_operator_and_loads_no_compiler():
 
 
 @on_ranks(1)
-def test_make_fx_on_one_rank_takes_a_constant_step(rank: int, n: int):
+def test_make_fx_accepts_a_python_int_step_count_at_world_size_one(rank: int, n: int):
     sync = pc.chain(pc.compress("randk"), pc.all_gather_avg())
     traced = make_fx(lambda x: sync.update(x, {"step": 0})[0])(draw(3))
     assert_same(traced(2 * draw(3)), 2 * draw(3))

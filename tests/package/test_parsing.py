@@ -130,6 +130,9 @@ def test_hydra_instantiation_requires_convert_all_and_the_error_says_so(config, 
 
 
 def test_every_classvar_annotation_has_a_type_argument():
-    """Hydra calls ``get_type_hints``, which rejects a bare ``ClassVar`` on Python 3.10."""
+    """Check that the package has no bare ``ClassVar`` annotation.
+
+    Hydra calls ``get_type_hints``, which rejects such an annotation on Python 3.10.
+    """
     sources = Path(pc.__file__).parent.rglob("*.py")
     assert not [path.name for path in sources if re.search(r": ClassVar(?!\[)", path.read_text(encoding="utf-8"))]

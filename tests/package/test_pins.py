@@ -1,6 +1,7 @@
 """Test that the pinned dependencies allow every supported Python version, according to their installed metadata.
 
-That metadata does not list a release's wheels. The GitHub workflow installs them on the oldest and the newest Python.
+The metadata does not show whether wheels exist for a Python version. The GitHub workflow covers that by installing the
+dependencies on the oldest and the newest supported Python.
 """
 
 import re

@@ -28,7 +28,10 @@ CONSTRUCTED = ("Link", "Packet", "Peers", "Key", "Neighbours", "Part", "Turn")
 
 
 def describe_call(value):
-    """Return the parameters as text, such as ``"tree, state=None, *, axis=..."``; None if users do not call it."""
+    """Return the signature of `value` as text, such as ``"tree, state=None, *, axis=..."``.
+
+    Return None if `value` is not callable, or is a class that users do not instantiate.
+    """
     if not callable(value) or value is pc.State:
         return None
     if inspect.isclass(value) and not (value.__name__.islower() or value.__name__ in CONSTRUCTED):

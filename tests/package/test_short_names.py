@@ -60,7 +60,7 @@ def test_results_averaged_over_steps_approach_the_exact_mean(text):
 
 
 @on_ranks(2, text=["randk"])
-def test_attach_trains_to_the_optimum_of_all_ranks(rank, n, text):
+def test_training_with_a_codec_name_converges_to_the_optimum_of_the_global_loss(rank, n, text):
     targets = torch.tensor([[1.0, -2.0, 3.0, 0.5], [3.0, 4.0, -1.0, 2.5]])
     model = torch.nn.ParameterDict({"w": torch.zeros(4)})
     optimizer = torch.optim.SGD(model.parameters())

@@ -107,7 +107,7 @@ SIZE_OPTIONS = {
 
 @pytest.mark.parametrize("size", [25, 25.0, "25", " 25 "], ids=repr)
 @pytest.mark.parametrize("option", SIZE_OPTIONS)
-def test_a_small_plain_number_means_bytes_and_warns_once(caught, option, size):
+def test_a_small_size_without_a_unit_is_read_as_bytes_and_warns_once(caught, option, size):
     for _ in range(2):
         SIZE_OPTIONS[option](size)
     message = f'{option}: 25 without a unit means bytes; write "25MiB" for megabytes, or "25B"'

@@ -1,4 +1,4 @@
-"""Test the canonical form in which ranks compare the options of their stages by value."""
+"""Test the conversion of stage options to a canonical form, used to check that all ranks have equal options."""
 
 from __future__ import annotations
 

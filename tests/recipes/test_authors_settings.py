@@ -1,7 +1,8 @@
-"""Test the original authors' settings in docs/recipes.md against float64 versions of the published update rules.
+"""Test that recipes reproduce their papers' update rules when given the authors' settings from docs/recipes.md.
 
-The rules hold for any compressor, and ptcollect's quantizers differ from the authors'. The tests therefore replace the
-quantizers (by top-k where a residual is needed), and encode only once.
+The references are computed in float64. The update rules hold for any compressor, and ptcollect's quantizers differ from
+the authors'. The tests therefore replace the quantizers, using top-k where a residual is needed, and compress each
+value only once.
 """
 
 from __future__ import annotations
@@ -35,14 +36,18 @@ def build_recipe(name: str, arguments: str, replacements: dict[str, str]) -> pc.
 def draw_inputs(shape: tuple[int, ...], seed: int = 0) -> Tensor:
     """Return random inputs of shape ``(STEPS, RANKS, *shape)``.
 
-    A chunked top-k compares rounded magnitudes, so its tests need a seed that avoids near ties.
+    Tests of chunked top-k need a `seed` that gives no nearly equal magnitudes. That codec rounds magnitudes before
+    comparing them, so it could select different elements than the reference.
     """
     generator = torch.Generator().manual_seed(seed)
     return torch.randn(STEPS, RANKS, *shape, generator=generator, dtype=torch.float64)
 
 
 def compute_results(pipeline: pc.Pipeline, inputs: Tensor, path: str = "weight") -> Tensor:
-    """Return the result of every step; for a parameter pipeline, `inputs` are pseudo-gradients."""
+    """Simulate `pipeline` for one step per entry of `inputs`, and return rank 0's stacked results.
+
+    If the pipeline synchronizes parameters, each input is a pseudo-gradient that is subtracted from the last result.
+    """
     result = torch.zeros(inputs.shape[2:])
     states, results = [pipeline.init({path: result})] * RANKS, []
     for values in inputs.float():

@@ -15,7 +15,10 @@ NAMES = {name: getattr(module, name) for module in (pc, pc.codecs) for name in m
 
 
 class Expected(NamedTuple):
-    """A recipe's expected bytes per rank and synchronization for a 64 x 64 leaf, and its interval in steps."""
+    """The expected communication of a recipe for one 64 x 64 tensor.
+
+    Each rank sends `sent` bytes per synchronization, and synchronizes once in `every` steps.
+    """
 
     sent: int
     every: int = 1
@@ -56,7 +59,10 @@ def test_recipe_repr_evaluates_to_an_equal_pipeline(name: str):
 
 @every_recipe
 def test_recipe_reduces_the_loss_and_sends_the_expected_bytes(name: str):
-    """Each rank fits a linear regression on its own data; the loss is measured at the mean of the ranks' weights."""
+    """Train a linear regression with the recipe, and check the final loss and the bytes sent.
+
+    Each rank has different data. The loss is evaluated with the weights averaged over the ranks.
+    """
     pipeline, expected = getattr(pc.recipes, name)(), RECIPES[name]
     random = torch.Generator().manual_seed(0)
     wanted = torch.randn(SIDE, SIDE, generator=random)

@@ -27,7 +27,10 @@ def test_a_small_tensor_takes_the_fewest_rounds(n):
 
 @pytest.mark.parametrize("n", range(2, 18))
 def test_recursive_doubling_sums_in_binary_tree_order(n):
-    """The reference folds the ranks beyond the largest power of two into the first ranks, and then sums pairwise."""
+    """Check that `auto_reduce` is bitwise identical to a pairwise summation of the ranks' tensors.
+
+    If `n` is not a power of two, the tensors of the surplus ranks are first added to those of the lowest ranks.
+    """
     values = [tree.double() for tree in trees(n, 5)]
     m = 2 ** int(math.log2(n))
     sums = [v + values[m + i] if i < n - m else v for i, v in enumerate(values[:m])]

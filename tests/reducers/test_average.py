@@ -77,7 +77,10 @@ def test_the_error_of_int8_does_not_grow_with_the_ranks(setting):
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_the_sum_within_a_node_is_not_compressed(backend):
-    """The result is exact because each node's mean is representable in bfloat16, although no input is."""
+    """Check that bf16 compression is applied only after the reduction within each node.
+
+    Each node's mean is representable in bfloat16 but no input is, so compressing earlier would change the result.
+    """
     inputs = [torch.full((8,), value) for value in (1025.0, -1023.0, 2053.0, -2043.0)]
     pipeline = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.average())
     assert pc.simulate(pipeline, inputs, nodes=2, backend=backend).trees[0].unique().item() == (1 + 5) / 2
@@ -143,7 +146,7 @@ def test_fp16_underflows_no_more_than_the_fp16_hook_of_torch(n, scale):
     assert result[by_torch].all()
 
 
-def test_with_a_loss_scale_an_overflow_of_the_native_sum_is_left_to_the_scaler():
+def test_fp16_all_reduce_overflow_stays_non_finite_so_the_grad_scaler_can_detect_it():
     inputs = [torch.tensor([3e5]), torch.tensor([1.0])]
     assert not pc.simulate(pc.parse("fp16"), inputs, loss_scale=1024.0, backend="nccl").trees[0].isfinite()
 
@@ -176,7 +179,10 @@ def test_bucketize_device_cap_applies_on_nccl_only():
 
 @pytest.mark.parametrize("text", ["int8", "topk", "low_rank"])
 def test_residuals_from_ring_reduce_are_conserved_after_switching_to_average(text):
-    """A ring leaves residuals in all elements on each rank, although hierarchical averaging encodes only a shard."""
+    """Check that no error-feedback residual is lost when a run switches from `ring_reduce` to multi-node `average`.
+
+    After `ring_reduce`, each rank has residuals for the whole tensor, but under `average` it compresses only one shard.
+    """
     lossy = pc.low_rank(4) if text == "low_rank" else pc.compress(text)
     ring = pc.chain(pc.error_feedback(), lossy, pc.bucketize(), pc.ring_reduce())
     states, books = run(ring, 4, 2, Books(4, 4 * (text == "low_rank")))
@@ -205,7 +211,10 @@ def test_real_ranks_in_several_nodes_equal_the_simulator(rank, n, text, nodes):
 
 @on_ranks(4, dtype=(torch.float32, torch.bfloat16), wrapped=(True, False), nodes=REAL_LAYOUTS)
 def test_attached_model_on_several_nodes_matches_the_simulator(rank, n, dtype, wrapped, nodes):
-    """From the second step on, DDP's hook updates the residuals in place."""
+    """Check that the gradients and the pipeline state under `attach` are bitwise identical to the simulator's.
+
+    Several steps are needed, because the DDP hook updates the residuals in place only from the second step on.
+    """
     pipeline = pc.chain(pc.error_feedback(), pc.bucketize("20KiB"), pc.compress("int8"), pc.average())
     torch.manual_seed(0)
     net, group = torch.nn.Sequential(*(torch.nn.Linear(70, 70) for _ in range(5))).to(dtype), connect_nodes(nodes)
@@ -228,7 +237,10 @@ def test_attached_model_on_several_nodes_matches_the_simulator(rank, n, dtype, w
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_parallel_groups_with_different_node_layouts_give_identical_results(backend):
-    """The two "data" groups lie on nodes (0, 0, 1) and (0, 1, 1), and get equal gradients, as replicas do."""
+    """Check that two data-parallel groups with equal gradients get equal results, despite different node placement.
+
+    The ranks of one group are on nodes (0, 0, 1), and the ranks of the other group are on nodes (0, 1, 1).
+    """
     inputs = [each for each in draw((3000,), 3) for _ in range(2)]
     pipeline = pc.chain(pc.compress("int8"), pc.average(axis="data"))
     run = pc.simulate(pipeline, inputs, axes={"data": 3, "tensor": 2}, nodes=3, backend=backend)

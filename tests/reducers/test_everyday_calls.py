@@ -141,7 +141,7 @@ def test_max_rejects_differentiation_sharding_and_complex_inputs():
         pc.simulate(MAX, [torch.tensor(1j)] * 2)
 
 
-def test_numbers_are_tensors_under_vmap():
+def test_collectives_on_python_scalars_return_tensors_under_vmap():
     result = pc.vmap(lambda x: (x / SUM(1), pc.average()(3), MAX(x > 4), pc.all_gather(7)))(torch.tensor([2.0, 6.0]))
     assert [each.tolist() for each in result] == [[1, 3], [3, 3], [True, True], [[7, 7], [7, 7]]]
 

@@ -89,7 +89,7 @@ def test_gossip_is_stateful_only_for_time_varying_topologies():
 
 
 @pytest.mark.parametrize("n", [2, 4, 8, 16, 32])
-def test_one_peer_exponential_ends_with_the_exact_mean_of_dyadic_numbers(n: int):
+def test_one_peer_exponential_gossip_reaches_the_exact_mean_in_log2_n_steps(n: int):
     trees = [{"w": (torch.arange(40.0) * 37 % 101 - 50 + 3 * rank) / 64} for rank in range(n)]
     exact = torch.stack([each["w"].double() for each in trees]).mean(0)
     for pipeline in (pc.gossip_avg(), pc.chain(pc.bucketize(32), pc.gossip_avg("one_peer_exponential"))):
@@ -151,7 +151,7 @@ def test_step_size_interpolates_between_the_input_and_the_gossip_result():
         torch.testing.assert_close(got["w"], 0.7 * before["w"] + 0.3 * after["w"], rtol=0, atol=1e-15)
 
 
-def test_integers_are_mixed_and_rounded_to_even():
+def test_gossip_on_integer_tensors_rounds_the_weighted_mean_half_to_even():
     trees = [{"i": torch.tensor([a, 2**40 * a], dtype=torch.int64)} for a in (1, 2, 5, 9)]
     result = pc.simulate(pc.gossip_avg([[0.5, 0.5, 0, 0], [0.5, 0, 0.5, 0], [0, 0.5, 0, 0.5], [0, 0, 0.5, 0.5]]), trees)
     assert [each["i"].tolist() for each in result.trees] == [
@@ -390,7 +390,7 @@ def test_compressed_push_sum_preserves_the_numerator_and_weight_sums(codec: pc.C
     assert sum(float(state["push_sum"]["weight"]) for state in result.states) == pytest.approx(3, abs=1e-14)
 
 
-def test_push_sum_over_a_balanced_topology_is_gossip():
+def test_push_sum_matches_plain_gossip_on_a_balanced_topology():
     trees = [tree(rank, dtype=torch.float64) for rank in range(6)]
     pushed, gossiped = (run(make("exponential"), trees, 3).trees for make in (pc.push_sum, pc.gossip_avg))
     for a, b in zip(pushed, gossiped, strict=True):
@@ -451,7 +451,7 @@ def test_invalid_gossip_configurations_raise(call, error, message):
         call()
 
 
-def test_gossip_and_push_sum_declare_no_consensus():
+def test_gossip_and_push_sum_declare_that_results_may_differ_between_ranks():
     for pipeline in (pc.gossip_avg("complete"), pc.push_sum(), pc.chain(pc.bucketize(), pc.gossip_avg("ring"))):
         assert pipeline.communicates
         assert not pipeline.consensus

@@ -72,7 +72,7 @@ def test_split_leaves_are_reduced_correctly_if_backward_order_differs_by_rank(ra
 
 
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_gather_avg(), pc.gossip_avg("ring")], ids=repr)
-def test_plan_counts_split_messages_with_and_without_every_rank(reducer):
+def test_plan_counts_the_same_split_messages_whether_it_simulates_one_rank_or_all(reducer):
     pipeline, numel = pc.chain(pc.compress("int8"), reducer), 4 * 3 * pieces.PIECE
     short = pc.plan(pipeline, {"w": (1024,)}, world=4, link=pc.Link(1e8, latency=0.01))
     every, one = (

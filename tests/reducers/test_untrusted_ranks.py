@@ -77,7 +77,10 @@ def test_invalid_robust_reducer_configurations_raise(run, says):
 
 
 def test_capped_avg_with_topk_and_error_feedback_conserves_gradients():
-    """The ranks' norms are similar, so none is capped: n times the result plus the residuals equals the input sum."""
+    """Check that the world size times the result, plus all residuals, equals the sum of the input gradients.
+
+    The ranks' gradients have similar norms, so `capped_avg` clips none of them.
+    """
     sync = pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(0.25)), pc.capped_avg(times=100.0))
     given = [torch.arange(8.0) + rank for rank in range(3)]
     run = pc.simulate(sync, given)

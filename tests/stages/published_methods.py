@@ -20,7 +20,10 @@ def make_zeros(params):
 
 @dataclass(frozen=True, repr=False)
 class shifted(pc.Transform):
-    """Compresses the difference to a learned shift: EF21 with a rate of 1, DIANA below that."""
+    """A transform that compresses the difference between the gradient and a running estimate of the gradient.
+
+    `rate` is the step size of the estimate. A rate of 1 gives the EF21 algorithm, and a smaller rate gives DIANA.
+    """
 
     rate: float = 1.0
     stateful = consensus = leafwise = True
@@ -53,7 +56,11 @@ def loop_diana(g, memory, step):
 
 @dataclass(frozen=True, repr=False)
 class tracking(pc.Transform):
-    """Gradient tracking: y = W (y + g - previous g)."""
+    """A transform that implements gradient tracking for decentralized training.
+
+    It updates its estimate y of the mean gradient as y = W (y + g - previous g). W is the gossip mixing matrix, and g
+    is the local gradient.
+    """
 
     stateful, works_on = True, "gradients"
     merges: ClassVar = {"gap": "sum"}
@@ -78,7 +85,7 @@ def sample_clients(step, ranks):
 
 @dataclass(frozen=True, repr=False)
 class fed_adam(pc.Transform):
-    """The server's Adam direction, from the mean of two sampled clients."""
+    """A FedAdam transform: it averages the gradients of two sampled ranks, and returns the Adam update direction."""
 
     stateful = consensus = uses_step = True
     merges: ClassVar = {"m": "same", "v": "same"}
@@ -106,7 +113,10 @@ def draw_noise(step, shape):
 
 @dataclass(frozen=True, repr=False)
 class noised(pc.Transform):
-    """The Gaussian noise of DP-FedAvg, added to the mean. Privacy would need a secret seed."""
+    """A transform that adds Gaussian noise to the averaged gradients, as DP-FedAvg does.
+
+    The seed of the noise is not secret, so this test version provides no privacy.
+    """
 
     consensus = uses_step = True
 

@@ -26,7 +26,7 @@ def lines_of(function: Callable[..., Any]) -> str:
 
 @dataclass(frozen=True, repr=False)
 class momentum(pc.Transform):
-    """Average m = decay * m + g instead of g."""
+    """A transform that reduces the momentum ``m = decay * m + g`` in place of the gradient ``g``."""
 
     decay: float = 0.9
     stateful = True

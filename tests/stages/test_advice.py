@@ -31,7 +31,7 @@ class periodic(passes):
 
 
 @pytest.mark.parametrize("members", [{"round_schedule": pc.Schedule(3)}, {"quiet": lambda _, step: step % 3 < 2}])
-def test_stage_with_local_steps_counts_steps_without_declaring_uses_step(members):
+def test_stage_that_declares_local_steps_gets_a_step_counter_automatically(members):
     runs = run_steps(pc.chain(type("third", (periodic,), members)(), MEAN), 3)
     assert_close([run.trees[1] for run in runs], [GRADS[1], GRADS[1], GRADS.mean(0)])
 
@@ -67,7 +67,7 @@ class annealed(passes):
         return await super().update(inner, tree, state, context.replace(codec=halve(context.step)))
 
 
-def test_codec_switching_stage_with_error_feedback_suggests_a_compress_schedule():
+def test_error_for_switching_codecs_under_error_feedback_suggests_a_compress_schedule():
     feedback, gather, advice = pc.error_feedback(), pc.all_gather_avg(), r"compress\(lambda step: codec\)"
     for stages in ((feedback, annealed()), (annealed(), feedback)):
         with pytest.raises(pc.PipelineError, match=advice):
@@ -86,7 +86,7 @@ def test_different_codecs_within_and_between_nodes_do_not_warn(front):
 
 
 @pytest.mark.parametrize("collective", ["all_gather", "all_to_all", "reduce_scatter"])
-def test_reducer_declaring_same_peers_fails_the_check_if_it_uses_collectives(collective):
+def test_check_pipeline_rejects_the_same_peers_flag_on_a_reducer_that_uses_collectives(collective):
     async def unchanged(x, comm):
         await getattr(comm, collective)(x.repeat(comm.size))
         return x

@@ -36,7 +36,7 @@ def test_stages_after_the_reducer_apply_in_order_to_the_mean():
 
 
 @pytest.mark.parametrize("size", [2, 5])
-def test_ranks_stay_equal_at_another_world_size(size):
+def test_momentum_after_the_reducer_is_preserved_on_all_ranks_when_the_world_size_changes(size):
     states = pc.reshard(MOMENTUM, pc.simulate(MOMENTUM, draw(0, 3)).states, size)
     expected = 0.25 * average(draw(0, 3)) + 0.5 * average(draw(1, size))
     for tree in pc.simulate(MOMENTUM, draw(1, size), states).trees:

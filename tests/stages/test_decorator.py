@@ -77,7 +77,7 @@ def make_trees(step, path="w"):
 
 
 @pytest.mark.parametrize("pipeline", EXPECTED, ids=repr)
-def test_simulate_and_vmap_match_a_plain_loop(pipeline):
+def test_decorated_transforms_match_the_reference_under_simulate_and_vmap(pipeline):
     states, batched = None, pc.vmap(pipeline.init)({"w": GRADS[0]})
     for step, expected in enumerate(EXPECTED[pipeline]):
         run = pc.simulate(pipeline, make_trees(step), states)
@@ -99,7 +99,7 @@ class Twice(nn.Module):
 
 
 @on_ranks(3)
-def test_the_hook_and_attach_match_a_plain_loop(rank, n):
+def test_decorated_transforms_match_the_reference_under_the_ddp_hook_and_attach(rank, n):
     for pipeline, results in EXPECTED.items():
         ddp, plain = nn.parallel.DistributedDataParallel(Twice()), Twice()
         ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))
@@ -115,7 +115,7 @@ def test_the_hook_and_attach_match_a_plain_loop(rank, n):
 
 
 @on_ranks(2)
-def test_all_reduces_match_when_backward_has_another_order_on_each_rank(rank, n):
+def test_all_reduce_inside_a_transform_is_correct_if_backward_order_differs_by_rank(rank, n):
     model = Twice()
     handle = pc.attach(pc.chain(normalize(), MEAN), model)
     for param in model.parameters():  # lets the first leaf start before the second is ready
@@ -174,13 +174,13 @@ def test_an_absent_leaf_keeps_its_state_and_a_new_leaf_gets_initial_state():
 
 
 @pytest.mark.parametrize("size", [2, 5])
-def test_the_mean_state_is_preserved_at_another_world_size(size):
+def test_resharding_preserves_the_mean_over_ranks_of_a_transform_state(size):
     pipeline = pc.chain(lion(), MEAN)
     states = pc.reshard(pipeline, pc.simulate(pipeline, make_trees(0)).states, size)
     assert_close(sum(state["lion"]["state"]["w"] for state in states) / size, GRADS[0].mean(0) / 4)
 
 
-def test_reducing_a_result_again_does_not_overwrite_it():
+def test_a_second_reduce_call_does_not_overwrite_the_result_of_the_first():
     @pc.transform
     async def twice(tree, reduce):
         first = await reduce(tree)

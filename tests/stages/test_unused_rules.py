@@ -135,7 +135,7 @@ def test_unused_rule_warns_once_without_a_process_group(run):
 
 
 @pytest.mark.parametrize(("pattern", "fix"), [("bias", "*.bias"), ("module.0.*", "0.*"), ("1", "1.*")])
-def test_the_suggested_pattern_matches(pattern, fix):
+def test_unused_rule_warning_suggests_a_pattern_that_matches_a_parameter(pattern, fix):
     with pytest.warns(UserWarning, match="is never used") as caught:
         build_pipeline(pattern).init(build_model())
     assert str(caught[0].message).endswith(f"write {fix!r}")
@@ -199,7 +199,7 @@ def test_rule_for_layers_of_another_pipeline_parallel_stage_does_not_warn(rank, 
         run_attached(build_pipeline("1.bais"), shard(build_model(), mesh))
 
 
-def test_unused_rule_check_runs_once_and_keeps_the_pipeline_hash_and_pickle():
+def test_unused_rule_check_runs_once_and_does_not_change_the_pipeline_hash_or_pickle():
     sync, grads = build_pipeline("0.*", default=MEAN), make_grads()
     before = pickle.dumps(sync), hash(sync)
     with echo_group(2):

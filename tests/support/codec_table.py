@@ -60,7 +60,10 @@ def round_trip(codec: pc.Codec, x: Tensor, key: C.Key = KEY) -> Tensor:
 
 
 def gradients(rank: int, step: int) -> dict[str, Tensor]:
-    """Return seeded random gradients for one rank and step. `low_rank(2)` factorizes three of the leaves."""
+    """Return a dict of seeded random gradients of various shapes and dtypes, for one rank and step.
+
+    Three of the tensors are large enough for `low_rank(2)` to compress them.
+    """
     generator = torch.Generator().manual_seed(zlib.crc32(f"{rank}/{step}".encode()))
 
     def new(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:

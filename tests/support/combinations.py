@@ -12,7 +12,10 @@ class in_turn(tuple):
 
 
 def cover_pairs(sizes):
-    """Return rows of indices, one for each of `sizes`, in which any two columns have all their combinations."""
+    """Return test cases that cover every pair of values of any two options.
+
+    `sizes` gives the number of values of each option. A case is a tuple with one value index per option.
+    """
     rows = list(itertools.product(*map(range, sizes)))
     if len(sizes) < 3:
         return rows
@@ -25,7 +28,10 @@ def cover_pairs(sizes):
 
 
 def combine_options(options):
-    """Return the combinations to run, each as the index and the value of every option. All values occur."""
+    """Return the test cases for `options`, which maps each option's name to its possible values.
+
+    A case is a list with one ``(index, value)`` pair per option. Every value occurs in at least one case.
+    """
     indexed = {name: list(enumerate(values)) for name, values in options.items()}
     turns = [name for name, values in options.items() if isinstance(values, in_turn)]
     paired = [name for name in options if name not in turns]

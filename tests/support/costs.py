@@ -88,7 +88,10 @@ def memory() -> Iterator[Memory]:
 
 
 def clear_caches() -> None:
-    """Clear the package's LRU caches, whose stale equal keys would add `__eq__` calls to the call counts."""
+    """Clear the package's LRU caches, so that earlier tests do not affect the measured number of function calls.
+
+    Looking up a key that equals a key cached by an earlier test would cost extra `__eq__` calls.
+    """
     modules = [module for name, module in sys.modules.items() if name.startswith("ptcollect.")]
     for value in [value for module in modules for value in vars(module).values()]:
         if isinstance(value, _CACHE) and value.cache_parameters()["maxsize"] is not None:

@@ -12,7 +12,7 @@ def take_signs(tree):
 
 
 class lion(pc.Transform):
-    """Average the signs of the momentum."""
+    """A Lion-style transform that averages the signs of the ranks' momenta, and returns the sign of that mean."""
 
     stateful = consensus = leafwise = elementwise = True
 

@@ -77,7 +77,7 @@ CAP = 100 / 2**20
 
 @dataclass(frozen=True, repr=False)
 class momentum(pc.Transform):
-    """Sends m = decay * m + g instead of g."""
+    """A transform that reduces the momentum ``m = decay * m + g`` in place of the gradient ``g``."""
 
     decay: float = 0.5
     stateful = True
@@ -155,9 +155,10 @@ def same(got: Mapping[str, Any], wanted: Mapping[str, Any], what: str) -> None:
 
 
 def right(got: Grads, row: Row, raw: Grads, what: str, group: dist.ProcessGroup | None = None, slack: int = 1) -> None:
-    """Assert that `got` matches the float64 reference for `row`, within `slack` times its error bound.
+    """Assert that the synchronized gradients `got` match the float64 reference of the test case `row`.
 
-    The reference uses the `raw` gradients of all ranks. A gradient that is missing on some ranks counts as zeros.
+    The reference is computed from all ranks' local gradients `raw`. A gradient that is missing on some ranks counts as
+    zeros. `slack` multiplies the tolerance.
     """
     assert_within(got, compute_expected(row, raw, group), what, slack)
 
@@ -251,7 +252,11 @@ class Trio:
         self.steps += 1
 
     def descend(self) -> None:
-        """Take an SGD step in the hooked and the `sync_grads` models, and copy the new weights to plain DDP."""
+        """Update the weights of all three model copies by one SGD step.
+
+        The comm-hook and `sync_grads` models use their own gradients. The plain DDP model copies the comm-hook model's
+        new weights.
+        """
         with torch.no_grad():
             for model in (self.ddp.module, self.loop):
                 for p in model.parameters():

@@ -14,7 +14,10 @@ def list_threads():
 
 
 def list_descriptors():
-    """Return the number and target of each open file descriptor. The target is needed because numbers are reused."""
+    """Return a ``(number, link target)`` pair for each open file descriptor in /proc/self/fd.
+
+    The number alone does not identify a file, because the OS reuses the numbers of closed descriptors.
+    """
     descriptors = set()
     for path in list(Path("/proc/self/fd").iterdir()):
         with suppress(OSError):  # that of the listing itself
@@ -50,7 +53,10 @@ class Resources:
         assert len(self.descriptors) <= descriptors, self.descriptors
 
     def list_connections(self):
-        """Return the new connected sockets by descriptor: family, own address and the peer's."""
+        """Return the connected sockets that were opened since this object was created.
+
+        The result maps each file descriptor to ``(address family, local address, peer address)``.
+        """
         connections = {}
         for number, target in sorted(self.descriptors):
             if target.startswith("socket:"):

@@ -34,7 +34,10 @@ _NOT_ON_WINDOWS = {
 
 
 class LibuvWork:
-    """Emulates a `Work` of gloo's libuv transport: a timeout closes nothing, and a closed peer does not end a wait."""
+    """Wraps a `dist.Work` so that it behaves as under gloo's libuv transport.
+
+    A timeout leaves the connection open. If the peer disconnects, `wait` still blocks until the timeout.
+    """
 
     def __init__(self, work):
         self._outcome = ThreadPoolExecutor(1).submit(work.wait)

@@ -1,7 +1,7 @@
-"""Replaces the Triton codec kernels on the emulated device, where Triton's interpreter would be too slow.
+"""Replaces the Triton codec kernels with C kernels on the emulated GPU, because Triton's interpreter is too slow.
 
-The real launch code runs and is counted. The C kernel computes the values, on the same addresses, and each operand
-counts as read or written once.
+The Python code that launches the Triton kernels still runs, and its launches are counted. The C kernels work on the
+same memory. The memory traffic counters record one read of each input and one write of each output.
 """
 
 from unittest import mock

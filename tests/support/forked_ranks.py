@@ -179,7 +179,10 @@ def compute_gradients(ddp: torch.nn.Module, rank: int) -> list[torch.Tensor]:
 
 
 def show(tell: Callable[[str, str], None], tensors: list[torch.Tensor]) -> None:
-    """Report the distinct values of each tensor through `tell`, joined by ``|`` within a tensor."""
+    """Report the unique values of each gradient in `tensors` by passing a string to the callback `tell`.
+
+    Values are separated by ``|`` and tensors by spaces, as in ``"1|2 0.5"``.
+    """
     tell("gradients", " ".join("|".join(f"{number:g}" for number in t.unique().tolist()) for t in tensors))
 
 

@@ -1,4 +1,4 @@
-"""Speeds up, for tests, the deadlock detection of a rank that waits for its peers at an outer step."""
+"""A test helper that makes ranks detect a deadlock sooner while they wait to average their parameters."""
 
 from contextlib import ExitStack
 from unittest import mock
@@ -9,7 +9,8 @@ from ptcollect.interpreters.runtime import gate, notices, watchdog
 def hasten_notices():
     """Return a context manager that shortens the polling intervals of the deadlock detection.
 
-    It also disables the detection of waits that torch does not record, which depends on timing.
+    It also disables the timing-dependent heuristic that detects a rank blocked in an operation that torch does not
+    record.
     """
     stack = ExitStack()
     stack.enter_context(mock.patch.object(watchdog, "_WATCH_SECONDS", 0.03))

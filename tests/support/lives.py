@@ -20,7 +20,10 @@ class Lives:
         self.store.wait([f"met/{self._meetings}/{rank}" for rank in range(self.n)])
 
     def begin(self, timeout=GROUP_TIMEOUT):
-        """Initialize the default group, and delete only gloo's store key, which would break the next initialization."""
+        """Initialize a new default process group on the existing store.
+
+        gloo's rendezvous key is then deleted, because it would break the next initialization. All other keys remain.
+        """
         self.meet()
         dist.init_process_group("gloo", store=self.store, rank=self.rank, world_size=self.n, timeout=timeout)
         self.meet()

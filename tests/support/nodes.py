@@ -15,7 +15,7 @@ LAUNCHER_VARIABLES = ("GROUP_RANK", "NODE_RANK", "LOCAL_", "SLURM_", "OMPI_", "M
 
 @contextmanager
 def launch_as(variables, host="one machine"):
-    """Let this rank look as if it ran on `host`, and its launcher had set only `variables`."""
+    """Mock this rank's hostname as `host`, and replace the launcher's environment variables with `variables`."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
     with (
         mock.patch.dict(os.environ, environment | variables, clear=True),

@@ -82,17 +82,20 @@ def subnormal(dtype: torch.dtype) -> float:
 
 
 def mean(codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """Return a reference step that gives every rank the mean over ranks.
+    """Return a function that computes the expected mean over ranks, with an error bound, for every rank.
 
-    Lossless: within n * eps of the leaf's dtype relative to the largest input, plus n subnormals. With a codec each
-    of the `encodings(n)` roundings that an element goes through adds half an eps of the codec's dtype and half a
-    subnormal.
+    Without a codec, the bound on n ranks is ``n * (eps * largest input + smallest subnormal)`` in the tensor's dtype.
+    With a codec, each element is rounded ``encodings(n)`` times. Each rounding adds a relative error of half the codec
+    dtype's eps, and an absolute error of half its smallest subnormal.
     """
     return lambda ranks: _everywhere(ranks, lambda column: _mean(column, codec, encodings(len(ranks))))
 
 
 def total(codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """Return a reference step that gives every rank the sum, with n times the error bound of the mean."""
+    """Return a function that computes the expected sum over ranks for every rank.
+
+    The error bound is the bound of `mean` multiplied by the number of ranks.
+    """
 
     def summed(column: list[Leaf]) -> Leaf:
         n = len(column)
@@ -105,7 +108,10 @@ def total(codec: torch.dtype | None = None, encodings: Callable[[int], int] = la
 
 
 def mean_at(root: int, codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """Return a reference step that gives rank `root` the mean, and leaves the other ranks unchanged."""
+    """Return a function that computes the expected result of averaging onto rank `root`.
+
+    The other ranks keep their inputs.
+    """
 
     def step(ranks: World) -> World:
         where = root % len(ranks)
@@ -115,7 +121,7 @@ def mean_at(root: int, codec: torch.dtype | None = None, encodings: Callable[[in
 
 
 def trimmed(drop: Callable[[int], int], codec: torch.dtype | None = None) -> Step:
-    """Return a reference step for the elementwise trimmed mean over ranks.
+    """Return a function that computes the expected elementwise trimmed mean over n ranks.
 
     It drops the `drop(n)` largest and the `drop(n)` smallest values. NaN counts as infinity.
     """
@@ -158,7 +164,10 @@ def capped(ranks: World) -> World:
 
 
 def copy_of(root: int, codec: torch.dtype | None = None) -> Step:
-    """Return a reference step that broadcasts the leaves of rank `root`, allowing for one rounding to `codec`."""
+    """Return a function that computes the expected result of a broadcast from rank `root`.
+
+    The error bound allows for one rounding to the dtype `codec`.
+    """
 
     def copied(column: list[Leaf]) -> Leaf:
         leaf = column[root]
@@ -168,9 +177,10 @@ def copy_of(root: int, codec: torch.dtype | None = None) -> Step:
 
 
 def gossip(weights: Callable[[int], list[list[Fraction]]], codec: torch.dtype | None = None) -> Step:
-    """Return a reference step that mixes the ranks' leaves with the exact row-stochastic matrix ``weights(n)``.
+    """Return a function that computes the expected result of one gossip step on n ranks.
 
-    With a codec, the local and the received elements are each rounded once.
+    ``weights(n)`` is the exact row-stochastic mixing matrix. With a codec, the error bound allows for one rounding of
+    each local and each received element.
     """
 
     def mixed(column: list[Leaf], row: list[Fraction]) -> Leaf:
@@ -248,7 +258,10 @@ def scaled(factor: float) -> Step:
 
 
 def clamped(limit: float) -> Step:
-    """Return a reference step that clamps to [-limit, limit]. `limit` must be representable in every tested dtype."""
+    """Return a function that computes the expected result of clamping to [-limit, limit].
+
+    `limit` must be representable in every tested dtype.
+    """
 
     def one(leaf: Leaf) -> Leaf:
         return Leaf(leaf.value.clamp(-int(limit), int(limit)), leaf.bound, leaf.dtype)
@@ -257,7 +270,10 @@ def clamped(limit: float) -> Step:
 
 
 def clipped(max_norm: float) -> Step:
-    """Return a reference step that clips each rank's global L2 norm to `max_norm`, and leaves integers unchanged."""
+    """Return a function that computes the expected result of clipping each rank's global L2 norm to `max_norm`.
+
+    Integer tensors stay unchanged.
+    """
 
     def tree(rank: list[Leaf | None]) -> list[Leaf | None]:
         floating = [leaf for leaf in rank if leaf and leaf.floating]
@@ -275,7 +291,10 @@ def clipped(max_norm: float) -> Step:
 
 
 def floating(step: Step) -> Step:
-    """Restrict `step` to floating-point leaves. Integers stay unchanged, as in all parameter pipelines."""
+    """Wrap the reference computation `step` so that it changes only floating-point tensors.
+
+    Pipelines that synchronize parameters likewise leave integer tensors unchanged.
+    """
 
     def run(ranks: World) -> World:
         stepped = step(ranks)

@@ -1,4 +1,4 @@
-"""Random training programs, and an interpreter that runs one under plain DDP or an adapter."""
+"""Generates random training loops, and runs them with plain DDP or with ptcollect to compare the gradients."""
 
 from __future__ import annotations
 
@@ -175,7 +175,10 @@ class Run:
 
 
 def run_program(program, adapter, rank):
-    """Return the gradients of every step. All runs take the same weight updates, so rounding does not compound."""
+    """Run the training loop `program` with the synchronization method `adapter`, and return each step's gradients.
+
+    The weight updates do not depend on the gradients, so rounding differences between methods do not accumulate.
+    """
     run, history, generator = Run(program, adapter), [], torch.Generator().manual_seed(rank)
     for step in program.steps:
         run.compute_gradients(step, rank, generator)
@@ -212,7 +215,10 @@ def run_program(program, adapter, rank):
 
 
 def find_differences(program, rank):
-    """Compare exact pipelines with plain DDP to rounding, and the lossy one with sync_grads bitwise."""
+    """Run the training loop `program` with each synchronization method, and return a message per wrong gradient.
+
+    A lossless pipeline must match plain DDP up to rounding. A lossy pipeline must match `sync_grads` bitwise.
+    """
     lossy = program.pipeline == LOSSY
     expected = run_program(program, "sync_grads" if lossy else "plain DDP", rank)
     differences = []

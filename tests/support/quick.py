@@ -1,4 +1,4 @@
-"""The tests that ``pytest --quick``, and so `make test`, runs beside the package's doctests.
+"""Selects the tests that ``pytest --quick`` and `make test` run in addition to the package's doctests.
 
 Each entry is a folder, a file or a function under tests/, and says how many cases of each function run. The longest
 entry that matches a test counts. The files were chosen for the lines of the package that they cover per second.
@@ -128,13 +128,13 @@ def needs_file(name):
 
 
 def sample_evenly(cases, count):
-    """Return the middle one of each of `count` equal parts of `cases`, or all if they are fewer."""
+    """Return `count` evenly spaced items of `cases`, or all items if there are fewer than `count`."""
     count = min(count, len(cases))
     return [cases[(2 * part + 1) * len(cases) // (2 * count)] for part in range(count)]
 
 
 def select_tests(items):
-    """Return those of pytest's `items` that run."""
+    """Return the subset of the collected pytest `items` that ``--quick`` runs."""
     by_function = defaultdict(list)
     for item in items:
         by_function[item.nodeid.partition("[")[0]].append(item)

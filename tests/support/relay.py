@@ -62,7 +62,7 @@ class Relay:
 
 
 def relay_server(address):
-    """Return a relay in front of the state server at `address`, and the address through it."""
+    """Start a TCP proxy for the HTTP server at `address`, and return the proxy and the URL that clients should use."""
     url = urlsplit(address)
     relay = Relay((url.hostname, url.port))
     return relay, f"http://127.0.0.1:{relay.port}{url.path}"

@@ -20,7 +20,7 @@ def count_threads():
 
 
 def count_shared_bytes():
-    """Count the address space of ptcollect's shared memory."""
+    """Return the total size in bytes of ptcollect's shared-memory mappings in this process."""
     lines = [line for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:ptcollect" in line]
     return sum(int(end, 16) - int(start, 16) for start, end in (line.split()[0].split("-") for line in lines))
 

@@ -1,6 +1,7 @@
-"""Scheduling for pytest-xdist: one worker runs the timeout-heavy test files while others run the CPU-heavy ones.
+"""Scheduling for pytest-xdist: one worker runs the tests that mostly wait, while others run the CPU-heavy tests.
 
-In alphabetical order, these files are neighbours, so all workers would wait at the same time.
+The test files that wait for timeouts are adjacent in alphabetical order. With the default scheduling, all workers would
+therefore be idle at the same time.
 """
 
 from xdist.scheduler import LoadFileScheduling

@@ -47,7 +47,10 @@ class Run:
         }
 
     def copy_training_state(self):
-        """Return copies of the model and optimizer state dicts, which a gradient pipeline's checkpoint omits."""
+        """Return deep copies of the model's and the optimizer's state dicts.
+
+        Tests save these separately, because the checkpoint of a pipeline that synchronizes gradients omits them.
+        """
         return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
 
     def load_training_state(self, saved):

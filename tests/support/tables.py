@@ -105,15 +105,18 @@ BF16, FP16 = torch.bfloat16, torch.float16
 
 
 def hops(n: int) -> int:
-    """Return the number of roundings per element in a ring or a native all-reduce over `n` ranks.
+    """Return how many times compression rounds an element in a ring or a native all-reduce over `n` ranks.
 
-    A ring rounds at each hop and for the result; a native all-reduce rounds the input and each sum.
+    A ring rounds each partial sum that it sends, and the result. A native all-reduce rounds the input and each sum.
     """
     return n
 
 
 def twice(n: int) -> int:
-    """Return the roundings per element in an all-to-all: one when it is sent to its owner, and one for the result."""
+    """Return 2, the number of times that compression rounds an element in an all-to-all average.
+
+    The input is rounded when it is sent to the rank that reduces it, and the mean is rounded when it is sent back.
+    """
     return 2
 
 
@@ -122,7 +125,10 @@ def once(n: int) -> int:
 
 
 def doublings(n: int) -> int:
-    """Bound the roundings per element in recursive doubling: one per level, plus two if `n` is not a power of two."""
+    """Return an upper bound on how many times an element is rounded in a recursive-doubling all-reduce.
+
+    There is one rounding per doubling step, and two more if the world size `n` is not a power of two.
+    """
     return n.bit_length() + 1
 
 
@@ -132,9 +138,10 @@ def outer_half(n: int) -> int:
 
 
 def levels(n: int) -> int:
-    """Bound the number of roundings per element in a hierarchical reduction over `n` ranks.
+    """Return an upper bound on how many times an element is rounded in a hierarchical reduction over `n` ranks.
 
-    An element is rounded within its node, at each hop and for the result between nodes, and again within the node.
+    Rounding occurs in the intra-node reduction, at each inter-node send, for the inter-node result, and in the final
+    intra-node exchange.
     """
     return n + 2
 

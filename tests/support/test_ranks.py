@@ -94,7 +94,7 @@ def test_a_crash_reports_python_stacks_and_the_native_stack(function: str, numbe
 
 
 @on_ranks(2, dim=(0, 1))
-def test_full_tensor_avoids_the_collective_that_corrupts_the_heap(rank: int, n: int, dim: int):
+def test_dtensor_full_tensor_avoids_the_racy_coalesced_all_gather_of_gloo(rank: int, n: int, dim: int):
     whole = torch.arange(15.0).view(3, 5)
     sharded = distribute_tensor(whole, init_device_mesh("cpu", (n,)), [Shard(dim)])
     with torch.autograd.profiler.profile() as profile:

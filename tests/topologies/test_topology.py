@@ -93,7 +93,7 @@ def test_named_topology_is_isomorphic_to_the_networkx_graph(name, known, n):
     assert weights - {0.0} == {round(1 / (1 + degree), 12)}
 
 
-def test_a_hypercube_that_is_not_full_stays_connected():
+def test_hypercube_is_connected_even_if_the_world_size_is_not_a_power_of_two():
     for n in range(2, 34):
         assert pc.spectral_gap("hypercube", n) > 0.04
 
@@ -163,7 +163,7 @@ def test_spectral_gaps_match_known_values(name, n, gap):
 
 
 @pytest.mark.parametrize("n", [4, 5, 6])
-def test_spectral_gap_of_random_matching_follows_from_the_expected_matrix(n):
+def test_spectral_gap_of_random_matching_agrees_with_enumerating_all_matchings(n):
     # The mean over all maximal matchings, listed: W is a projection, so W^T W = W.
     total, count = torch.zeros(n, n, dtype=torch.float64), 0
     for order in itertools.permutations(range(n)):
@@ -326,7 +326,7 @@ def test_topologies_round_trip_through_repr_and_pickle(topology, text):
     assert len({topology, eval(text, vars(pc.topologies))}) == 1
 
 
-def test_stages_print_topologies_as_they_are_written():
+def test_gossip_stage_repr_shows_the_topology_name_or_constructor_call():
     assert repr(pc.gossip_avg("torus")) == 'gossip_avg("torus")'
     assert repr(pc.gossip_avg(pc.topologies.base_k(2), step_size=0.5)) == "gossip_avg(base_k(2), step_size=0.5)"
     assert repr(pc.push_sum("ring", axis="node")) == 'push_sum("ring", axis="node")'

@@ -23,7 +23,10 @@ FEEDBACK = pc.error_feedback()
 
 
 def value(x: torch.Tensor) -> float:
-    """Return the loss of Karimireddy et al. 2019, counterexample 2, on which signSGD never changes x1 + x2."""
+    """Return the loss at `x` of a 2-D problem on which signSGD fails to converge.
+
+    This is counterexample 2 of Karimireddy et al. 2019. On it, signSGD never changes ``x[0] + x[1]``.
+    """
     return 0.5 * abs(float(x[0] + x[1])) + abs(float(x[0] - x[1]))
 
 
@@ -93,7 +96,7 @@ def test_the_residual_is_added_to_the_next_gradient():
     assert residuals == [[3.0, 0.0], [0.0, 1.0]]
 
 
-def test_chunk_owner_records_the_result_rounding_error_times_the_world_size():
+def test_rounding_error_of_the_mean_times_the_world_size_enters_the_residual_of_the_reducing_rank():
     # Rank 0 owns element 0, rank 1 element 1; bf16 keeps 8 bits, and the means need 9.
     sync = pc.chain(FEEDBACK, pc.compress("bf16"), pc.all_to_all_avg())
     run = pc.simulate(sync, [torch.tensor([256.0, 3.0]), torch.tensor([258.0, 512.0])])
@@ -212,7 +215,10 @@ INT8 = pc.compress("int8")
 
 @dataclass(frozen=True, repr=False)
 class doubled(pc.Transform):
-    """A custom transform that doubles the inner pipeline's input, so inner compression errors have the wrong scale."""
+    """A transform that doubles the gradients before the inner pipeline, and halves the result.
+
+    Error feedback around this transform would record compression errors that are twice too large.
+    """
 
     async def update(self, inner, tree, state, comm):
         out, after = await inner.apply({path: 2 * leaf for path, leaf in tree.items()}, state["inner"], comm)
@@ -312,7 +318,7 @@ def test_nan_on_one_rank_propagates_to_the_result():
 
 @pc.reducer
 async def partly_encoded(x, comm):
-    """Encodes some parts of `x`, some of them twice, and sends nothing."""
+    """Encode several slices of `x`, two of which overlap, and return `x` without communicating."""
     for start, stop in ((2, 5), (9, 12), (4, 6), (0, 1)):
         comm.encode(x[start:stop], at=start)
     return x

@@ -26,7 +26,10 @@ def cosine(size: int) -> Tensor:
 
 
 def published_demo(grads: list[list[Tensor]], side: int, k: int, decay: float) -> tuple[Tensor, list[Tensor]]:
-    """Run Algorithm 1 of the DeMo paper in float64, and return the last mean (before its sign) and the momenta."""
+    """Run Algorithm 1 of the DeMo paper in float64, as a reference.
+
+    Return the last step's averaged update, without the algorithm's final ``sign()``, and each rank's momentum.
+    """
     rows, columns = grads[0][0].shape
     high, wide = (max(d for d in range(1, side + 1) if size % d == 0) for size in (rows, columns))
     down, along = cosine(high), cosine(wide)

@@ -370,7 +370,7 @@ def test_bases_are_orthonormal_and_span_the_columns(rows, scales):
     assert (left.norm(dim=0) / p.double().norm(dim=0)).max() < 1e-5
 
 
-def test_a_missing_matrix_keeps_its_basis():
+def test_low_rank_basis_is_unchanged_for_a_parameter_whose_gradient_is_none():
     sync = pc.chain(pc.low_rank(2), RING)
     trees = [{"a": real(9, 9, seed=r), "b": real(9, 9, seed=5 + r)} for r in range(2)]
     before = pc.simulate(sync, trees)

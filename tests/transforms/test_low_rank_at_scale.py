@@ -16,7 +16,7 @@ def draw(seed, *shape):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-def test_each_expert_of_a_stack_takes_its_own_power_iteration():
+def test_stacked_expert_weights_are_factorized_separately_per_expert():
     trees = [{"w": draw(rank, 3, 64, 80)} for rank in range(2)]
     basis = POWER_SGD.init(trees[0])["low_rank"]["basis"]["w"].double()
     run = pc.simulate(POWER_SGD, trees)

@@ -365,7 +365,7 @@ def test_non_string_axis_raises(axis):
         pc.shard(axis)
 
 
-def test_pytree_as_axis_or_uncalled_shard_factory_raises():
+def test_passing_a_pytree_to_shard_or_chaining_shard_without_calling_it_raises():
     with pytest.raises(pc.PipelineError, match=all_of("shard", "a tree")):
         pc.shard({"w": torch.ones(2)})
     with pytest.raises(pc.PipelineError, match=all_of("shard itself", "call it")):

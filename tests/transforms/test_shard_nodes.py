@@ -73,7 +73,7 @@ def test_custom_stages_see_one_rank_per_node(setting):
 
 @pytest.mark.parametrize("reducer", [pc.all_to_all_avg, pc.ring_reduce, gathered_mean], ids=lambda each: each.__name__)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
-def test_both_backends_equal_the_same_chain_on_a_mesh(reducer, dtype):
+def test_sharding_by_detected_nodes_matches_an_explicit_mesh_on_gloo_and_nccl(reducer, dtype):
     on_mesh = pc.chain(pc.bucketize(), pc.shard("local"), SQRT8, reducer(axis="node"))
     expected = pc.simulate(on_mesh, draw(12, dtype), axes={"node": 4, "local": 3})
     for backend in ("gloo", "nccl"):
@@ -102,12 +102,12 @@ def test_unequal_node_sizes_fall_back_to_a_flat_reduction_with_one_warning():
     pc.simulate(pc.chain(pc.shard(), pc.average()), trees, nodes=nodes)  # it has its own levels, so nothing warns
 
 
-def test_warning_does_not_suggest_average_if_nodes_split_a_mesh_dim_unevenly():
+def test_uneven_node_warning_on_a_mesh_does_not_recommend_the_average_reducer():
     with pytest.warns(RuntimeWarning, match="1 to 2 ranks of the reducer's group or mesh dim.*on each node$"):
         pc.simulate(pc.chain(pc.shard(), pc.average(axis="data")), draw(6), axes={"data": 3, "tensor": 2}, nodes=3)
 
 
-def test_only_the_shard_between_nodes_is_compressed():
+def test_only_inter_node_traffic_is_compressed():
     numel, nodes, node_size = 8 * 3 * 256, 3, 4
     sent = pc.simulate(CHAIN, [torch.ones(numel)] * (nodes * node_size), nodes=node_size).bytes
     within = 2 * (node_size - 1) * 4 * numel // node_size
@@ -166,7 +166,7 @@ def test_shard_on_a_mesh_splits_the_reducer_axis_by_node():
 
 @every_backend
 @pytest.mark.parametrize("reducer", [*REDUCERS, gathered_mean], ids=lambda each: each.__name__)
-def test_plan_from_one_rank_agrees_with_the_simulator(backend, reducer):
+def test_traffic_planned_from_a_single_rank_matches_the_full_simulation(backend, reducer):
     pipeline, x = pc.chain(pc.shard(), pc.compress("bf16"), reducer()), torch.ones(12 << 14)
     options = {"link": pc.two_level(pc.Link("100gbit"), pc.Link("10mbit"), 4), "backend": backend}
     planned = pc.plan(pipeline, x, world=12, every_rank=reducer is pc.auto_reduce, **options)

@@ -24,7 +24,10 @@ TARGETS = {f"sm_{arch}": ("cuda", arch, 32) for arch in (80, 89, 90, 120)} | {"g
 
 @contextlib.contextmanager
 def compile_launches(target: str) -> Iterator[list[CompiledKernel]]:
-    """Collect the distinct binaries that launches would run. The JIT specializes their arguments as it always does."""
+    """Make Triton kernel launches inside the block compile for the GPU `target` instead of running.
+
+    Yield a list that collects the distinct compiled kernels. Triton specializes on the arguments as in a real launch.
+    """
     binaries: list[CompiledKernel] = []
 
     def compile_launch(kernel: triton.JITFunction, *args: Any, **options: Any) -> None:
@@ -57,7 +60,7 @@ def count_divisions(binary: CompiledKernel) -> int:
 
 
 def measure_registers(binary: CompiledKernel) -> tuple[int, int]:
-    """Return the registers of a thread and the bytes that it spills, as Triton's own ptxas reports them."""
+    """Return a compiled kernel's registers per thread and its spilled bytes, as reported by Triton's bundled ptxas."""
     ptx = binary.asm["ptx"]
     architecture = re.findall(r"\.target (\w+)", ptx)[0]
     ptxas = get_ptxas(binary.metadata.target.arch).path

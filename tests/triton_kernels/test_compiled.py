@@ -68,7 +68,7 @@ def assert_checked_at_first_use(codec, variant, binaries):
         ("bf16", (36, 28), codecs.bf16()),
     ],
 )
-def test_a_ring_runs_four_vectorized_kernels(name, small, codec):
+def test_ring_all_reduce_compiles_to_four_vectorized_kernel_variants(name, small, codec):
     # Chunks begin within leaves, and their codes follow 5 or 19 scales: neither is a multiple of 16 bytes.
     leaves = [torch.ones(shape) for shape in [(96, 96), *small]]
     variants, vectors = compile_ring(name, leaves), PER_THREAD // gpu.VECTOR
@@ -86,7 +86,7 @@ def test_a_ring_runs_four_vectorized_kernels(name, small, codec):
         assert count_divisions(binaries[0]) <= (PER_THREAD + 3 if variant.encodes and name != "bf16" else 0)
 
 
-def test_a_ring_of_ragged_chunks_runs_four_kernels():
+def test_ring_all_reduce_with_unaligned_chunks_compiles_to_four_kernel_variants():
     variants = compile_ring("bf16", [torch.ones(shape) for shape in [(96, 96), 10, 1]])
     assert len(variants) == 4
     for variant, binaries in variants.items():

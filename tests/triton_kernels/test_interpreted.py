@@ -135,7 +135,7 @@ def test_stacked_payloads_are_encoded_summed_and_decoded_in_place(codec, dtype, 
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_kernels_of_codecs_fitted_to_a_chunk_size_pass_their_self_checks(name):
+def test_kernel_self_checks_pass_for_codecs_adapted_to_a_chunk_size(name):
     codec, width = fit_codec(codecs.by_name(name), 70_000)
     reference, device = partial(run_eagerly, codec), torch.device("cpu")
     assert passes_sum_check(codec.fused_format, device, reference)

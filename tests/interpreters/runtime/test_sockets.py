@@ -1,4 +1,4 @@
-"""The socket transport among `Peers` that are threads of this process."""
+"""Test the TCP socket transport, with each rank running as a thread of this process."""
 
 import socket
 import time
@@ -39,7 +39,7 @@ def find_free_port():
         return listener.getsockname()[1]
 
 
-def test_a_slow_transfer_does_not_time_out_even_for_a_rank_that_waits_indirectly(store, monkeypatch):
+def test_a_slow_but_progressing_transfer_causes_no_timeout_on_any_rank(store, monkeypatch):
     monkeypatch.setenv(VARIABLE, "2")
     port, timeout = find_free_port(), 3.0
     with Relay(("127.0.0.1", port)) as relay:

@@ -22,9 +22,9 @@ STORE_PATIENCE = timedelta(seconds=120)
 
 @contextmanager
 def release_on_log(rank, seconds, expected):
-    """Make stalls of `seconds` log a warning, and yield the list of logged messages.
+    """Yield a list that captures the warnings logged for stalls longer than `seconds`.
 
-    Rank 0's first warning that contains `expected` releases the ranks that wait in `hold_back`.
+    When rank 0 logs a warning that contains `expected`, the ranks that are blocked in `hold_back` resume.
     """
     messages, store = [], dist.group.WORLD.get_group_store()
 
@@ -46,7 +46,10 @@ def release_on_log(rank, seconds, expected):
 
 
 def hold_back(key="logged"):
-    """Block until `key` is set. This polls, so that this rank can still publish its status through the store."""
+    """Stall this rank until another rank sets `key` in the process group's store.
+
+    The key is polled, because a blocking wait would keep this rank from publishing its status through the store.
+    """
     end = time.monotonic() + STORE_PATIENCE.total_seconds()
     while not dist.group.WORLD.get_group_store().check([key]):
         assert time.monotonic() < end
@@ -54,7 +57,7 @@ def hold_back(key="logged"):
 
 
 @on_ranks(3, is_first=(True, False))
-def test_a_long_wait_names_only_the_missing_rank(rank, n, is_first):
+def test_stall_warning_names_only_the_rank_that_has_not_arrived(rank, n, is_first):
     expected = "missing: rank 2" + ("" if is_first else " (idle since the previous call)")
     with release_on_log(rank, 0.4, expected) as messages:
         if not is_first:
@@ -67,7 +70,7 @@ def test_a_long_wait_names_only_the_missing_rank(rank, n, is_first):
 
 
 @on_ranks(2)
-def test_a_long_wait_names_the_steps_of_both_ranks(rank, n):
+def test_stall_warning_reports_the_step_counts_of_the_waiting_and_the_lagging_rank(rank, n):
     expected = "rank 1 (last seen at step 6). This rank is at step 8, so the ranks have probably taken unequal numbers"
     with release_on_log(rank, 0.4, expected):
         model = build_model()
@@ -81,7 +84,7 @@ def test_a_long_wait_names_the_steps_of_both_ranks(rank, n):
 
 
 @on_ranks(2)
-def test_a_rank_that_is_stuck_in_backward_is_named(rank, n):
+def test_stall_warning_names_a_rank_that_is_stuck_in_backward(rank, n):
     with release_on_log(rank, 0.4, "missing: rank 1 (in its backward pass)"):
         model = build_model()
         handle = pc.attach(MEAN, model)
@@ -92,7 +95,7 @@ def test_a_rank_that_is_stuck_in_backward_is_named(rank, n):
 
 
 @on_ranks(2)
-def test_the_error_at_the_timeout_names_unequal_steps(rank, n):
+def test_timeout_error_reports_that_the_ranks_took_unequal_numbers_of_steps(rank, n):
     with release_on_log(rank, 60, ""):
         model = build_model()
         optimizer = build_sgd(model)
@@ -108,7 +111,7 @@ def test_the_error_at_the_timeout_names_unequal_steps(rank, n):
     assert handle.state["step"] == 3
 
 
-def test_the_store_is_not_used_while_calls_advance(monkeypatch):
+def test_stall_watcher_queries_the_store_only_after_progress_stops(monkeypatch):
     questions, now = [], [0.0]
     monkeypatch.setattr(stalls, "monotonic", lambda: now[0])
     monkeypatch.setattr(stalls, "ask_store", lambda *_: questions.append(threading.get_ident()))

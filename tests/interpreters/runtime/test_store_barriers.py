@@ -1,4 +1,7 @@
-"""Tests store-based barriers: one completes only while all ranks wait at it, and no rank can withdraw after that."""
+"""Test barriers that are built on a `dist.Store` and let a waiting rank cancel its wait.
+
+A barrier completes only when all ranks are waiting at the same time. A completed barrier cannot be canceled.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -34,7 +37,7 @@ def test_concurrent_withdrawals_from_a_barrier_all_succeed():
             assert not late.has_waiters()
 
 
-def test_a_withdrawal_and_the_last_arrival_cannot_both_succeed():
+def test_a_rank_cannot_leave_a_barrier_that_the_last_rank_completes_concurrently():
     with ThreadPoolExecutor(2) as pool:
         for _ in range(200):
             first, second = build_ranks(2)
@@ -43,14 +46,14 @@ def test_a_withdrawal_and_the_last_arrival_cannot_both_succeed():
             assert has_left.result() != has_opened.result()
 
 
-def test_the_store_does_not_grow_with_the_rounds():
+def test_the_number_of_store_keys_stays_bounded_over_many_barriers():
     store = dist.HashStore()
     alone = StoreBarriers(store, Axis(0, 1))
     assert all(alone.arrive() for _ in range(3000))
     assert store.num_keys() == 1024
 
 
-def test_concurrent_raise_value_calls_store_the_maximum():
+def test_concurrent_increases_of_a_store_value_keep_the_maximum():
     store = dist.HashStore()
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda value: raise_value(store, "key", value), [3, 40, 7, 0, 12]))

@@ -1,4 +1,4 @@
-"""`loss_scale=` gives the same results whether the gradients stay scaled or are divided first."""
+"""Test that gradients passed with `loss_scale=` give the same results whether or not they are unscaled first."""
 
 import math
 import typing
@@ -163,7 +163,7 @@ def test_custom_reducers_and_codecs_see_unscaled_gradients(pipeline):
     assert run.trees[0].item() == (1 + 4) / 2 * 8
 
 
-def test_a_result_that_a_custom_stage_keeps_stays_unscaled():
+def test_gradients_saved_in_a_custom_stage_state_exclude_the_loss_scale():
     run = pc.simulate(pc.chain(keep_result(), pc.average()), [torch.tensor([8.0]), torch.tensor([24.0])], loss_scale=8)
     assert (run.trees[0].item(), run.states[0]["keep_result"]["last"]["<tensor>"].item()) == (16, 2)
 
@@ -213,7 +213,7 @@ def test_a_grad_scaler_in_a_fullgraph_compile_raises():
 
 
 @pytest.mark.parametrize("function", [pc.simulate, pc.sync_fsdp, pc.as_ddp_hook])
-def test_the_type_hint_can_be_evaluated(function):
+def test_the_loss_scale_type_hint_can_be_evaluated_at_run_time(function):
     """LightningCLI and other argument parsers evaluate the type hint of `loss_scale` at run time."""
     assert torch.amp.GradScaler in typing.get_args(typing.get_type_hints(function)["loss_scale"])
 

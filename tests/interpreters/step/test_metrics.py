@@ -64,7 +64,7 @@ def test_metrics_rejects_an_argument_that_is_not_a_pipeline_state():
         pc.metrics(object())  # type: ignore[arg-type]
 
 
-def test_simulated_ranks_are_not_counted():
+def test_simulate_leaves_the_process_metrics_unchanged():
     pc.metrics()
     before = pc.metrics()
     clipped = pc.chain(pc.ring_reduce(), pc.clip_by_global_norm(1.0))

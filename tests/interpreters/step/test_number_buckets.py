@@ -1,4 +1,4 @@
-"""Tests that the Python scalars of a tree are sent in one bucket, with the results of one call per scalar."""
+"""Test that a pytree's Python scalars are sent in one bucket, and that this bucketing does not change the results."""
 
 import math
 import random

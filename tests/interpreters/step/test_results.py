@@ -1,4 +1,4 @@
-"""The results of a direct call behave like tensors that torch has returned."""
+"""Test that the tensors returned by calling a pipeline support in-place changes and autograd like ordinary tensors."""
 
 import torch
 
@@ -28,7 +28,7 @@ def test_results_can_be_changed_in_place(rank, n, name):
 
 
 @on_ranks(1, 3)
-def test_assigning_local_features_into_gathered_rows_keeps_their_gradient(rank, n):
+def test_local_features_assigned_into_an_all_gather_result_receive_gradients(rank, n):
     features = torch.tensor([1.0 + rank, 2.0], requires_grad=True)
     rows = pc.all_gather(features.detach())
     rows[rank] = features

@@ -1,4 +1,4 @@
-"""Tests the window that limits the bytes in flight, and that all ranks choose the same window."""
+"""Test the limit on the number of bytes in flight (the "window"), and that all ranks choose the same limit."""
 
 from unittest import mock
 
@@ -72,7 +72,7 @@ async def read_window(x, comm):
 
 
 @on_ranks(4, axis=("node", "local"))
-def test_one_high_latency_link_sets_the_window_of_the_whole_mesh_in_the_first_call(rank, n, axis):
+def test_all_mesh_ranks_size_their_in_flight_limit_for_the_highest_latency_link(rank, n, axis):
     mesh, connect_host = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local")), choice.connect_host
 
     def connect(members, *arguments):

@@ -52,7 +52,11 @@ class Observation:
 
 
 def find_failures(plans: list[Plan]) -> list[str]:
-    """Return the first difference in each plan, or an empty string. Fail the test if a rank raises or hangs."""
+    """Run each planned training scenario on real ranks, and compare the outcome with the reference's prediction.
+
+    Return one string per plan, which describes the first mismatch or is empty. Fail the test if a rank raises
+    unexpectedly or hangs.
+    """
     failures = [""] * len(plans)
     for size in sorted({plan.world_size for plan in plans}):
         chosen = {index: plan for index, plan in enumerate(plans) if plan.world_size == size}
@@ -77,7 +81,10 @@ def observe_runs(rank: int, n: int, runs: list[tuple[Setup, list[Event], bool]])
 
 
 def _observe_run(groups: Groups, setup: Setup, events: list[Event], ends_in_error: bool) -> list[Observation | None]:
-    """Apply `events`, and return one observation per event, or None for events at which this rank has no replica."""
+    """Run the training `events` on this rank, and return the weights, warnings and error observed after each event.
+
+    An entry is None if this rank is not taking part in training at that point.
+    """
     subject, observations = _SUBJECTS.get(setup.wrapper, Subject)(setup, groups), []
     has_skips = any(event.name == "skip_step" for event in events)
     for number, event in enumerate(events, 1):
@@ -143,9 +150,10 @@ def _compare_weights(prediction: Prediction, observation: Observation) -> str:
 
 
 def _compare_copies(prediction: Prediction, observation: Observation, others: list[Observation]) -> str:
-    """Describe a difference between weight copies that must be bitwise equal, or return an empty string.
+    """Compare this rank's weights with the other ranks', and describe the first mismatch or return an empty string.
 
-    A lossy codec has no reference. Ranks of one replica must always be equal, and all replicas after an outer step.
+    Ranks of the same replica must always have identical weights, and all ranks must after an outer step. This check is
+    for runs with lossy compression, whose exact weights the reference cannot predict.
     """
     first, second = prediction.weights
     are_replicas_equal = all(np.array_equal(first[name], second[name]) for name in first)

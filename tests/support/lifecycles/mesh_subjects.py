@@ -31,7 +31,10 @@ class MeshSubject(Subject):
 
 
 class TensorParallelSubject(MeshSubject):
-    """DiLoCo with a lossy codec. The norm and the bias of the head are replicated between tensor-parallel ranks."""
+    """A test run that trains two tensor-parallel replicas with DiLoCo and int8 compression.
+
+    The normalization layer and the output layer's bias are replicated across the tensor-parallel ranks.
+    """
 
     def build_pipeline(self) -> pc.Pipeline:
         lossy = pc.error_feedback(), pc.bucketize(), pc.compress("int8")
@@ -46,7 +49,10 @@ class TensorParallelSubject(MeshSubject):
 
 
 class HybridSubject(MeshSubject):
-    """HSDP on the whole mesh. Each shard's rank takes half of its replica's batch."""
+    """A test run that trains with HSDP on a 2 x 2 mesh.
+
+    The two ranks of a replica each process half of that replica's batch.
+    """
 
     def wrap_model(self, model: Model) -> nn.Module:
         for module in (model.encoder, model):
@@ -66,7 +72,10 @@ class HybridSubject(MeshSubject):
 
 
 class SlicedSubject(HybridSubject):
-    """DiLoCo between two nodes under DDP. Each rank of a node takes half of its batch, and keeps half of the state."""
+    """A test run that trains a DDP model with DiLoCo between two nodes of two ranks each.
+
+    Each rank processes half of its node's batch, and stores half of the DiLoCo state.
+    """
 
     def wrap_model(self, model: Model) -> nn.Module:
         return nn.parallel.DistributedDataParallel(model)

@@ -72,7 +72,7 @@ def _list_events(program: Program, reference: Reference) -> Iterator[Event]:
 
 
 def _expand_event(event: Event, reference: Reference) -> Iterator[Event]:
-    """Yield `event` with the steps that it needs before or after it."""
+    """Yield `event`, with any extra events (such as training steps) that are needed to make its outcome predictable."""
     if event.name == "finish_early":
         yield STEP  # gives the warnings that are due, which the rank that finishes would miss
     yield event
@@ -150,17 +150,18 @@ def _can_skip(reference: Reference) -> bool:
 
 
 def _can_finish(reference: Reference) -> bool:
-    """Return whether `finish` is valid now: it needs a handle and, under a gradient pipeline, equal replicas.
+    """Return whether the test may call `finish` on the handle from `attach` at this point.
 
-    Such replicas drift apart if their optimizer states differ, and `finish` is not meant to repair that.
+    The handle must still exist. If the run synchronizes gradients, all replicas must also have equal weights. Different
+    optimizer states make the weights diverge, and `finish` is not meant to repair that.
     """
     return reference.has_handle and (reference.has_rounds or _are_equal(reference.list_shared(frozen=True).values()))
 
 
 def _can_remove(reference: Reference) -> bool:
-    """Return whether removing the handle now has a predictable outcome.
+    """Return whether the reference can predict the outcome of calling `remove` on the handle from `attach` now.
 
-    After local steps, optimizer state that is still equal on all ranks may or may not cause a warning.
+    With local SGD or DiLoCo, it cannot if all ranks still have equal optimizer state: a warning may or may not follow.
     """
     states = reference.list_optimizer_states()
     return _can_finish(reference) and not (reference.has_rounds and states and _are_equal(states))

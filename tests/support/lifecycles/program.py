@@ -56,7 +56,7 @@ class Setup:
 
     @property
     def has_all_reduce(self) -> bool:
-        """Whether torch averages the replicas while nothing is attached."""
+        """Whether the model wrapper, such as DDP or HSDP, all-reduces gradients when ptcollect is not attached."""
         return self.is_ddp or self.wrapper in ("fsdp_replicate", "fsdp_hybrid", "gpipe_hybrid")
 
     @property
@@ -77,7 +77,8 @@ _SETUP_FIELDS = {field.name for field in fields(Setup)}
 class Event:
     """One event in a training run, such as a step, a save or a restart.
 
-    Options that are fields of `Setup` change the setup. The rest are passed to the methods called `name`.
+    `name` is the name of the method that performs the event. Keyword options that match a field of `Setup` change the
+    run's configuration, and all other options are passed to that method.
     """
 
     def __init__(self, name: str, **options: Any) -> None:

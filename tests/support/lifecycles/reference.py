@@ -25,7 +25,7 @@ ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
 @dataclass
 class Rounds:
-    """The reference's pipeline state: step counts, global weights and momenta."""
+    """The DiLoCo state of the reference implementation: step counts, global weights and outer momentum buffers."""
 
     counts: list[int]
     """The steps that each replica has counted."""
@@ -103,16 +103,20 @@ class Reference:
 
     @property
     def refuses_edits(self) -> bool:
-        """Whether editing the weights now is unsupported.
+        """Whether `attach` does not support modifying the model's weights at this point of the run.
 
-        It is documented to raise an error, or to disable the state rollback after discarded gradients.
+        According to the docs, a modification would either raise an error, or prevent the pipeline state from being
+        rolled back after gradients were discarded.
         """
         if self.has_rounds:
             return 0 < len(self.rounds.started) < len(self.replicas)
         return self.is_attached and self.setup.has_state and self._has_discarded
 
     def list_shared(self, *, frozen: bool = False) -> dict[str, list[Tensor]]:
-        """Return all ranks' copies of each parameter that is not on the ignore list."""
+        """Return a dict that maps each synchronized parameter's name to its tensors on all ranks.
+
+        Parameters that DDP is told to ignore are omitted. Frozen parameters are included only if `frozen` is true.
+        """
         params = [replica.list_parameters() for replica in self.replicas]
         names = [name for name, param in params[0].items() if frozen or param.requires_grad]
         return {name: [own[name] for own in params] for name in names if name not in self.setup.ignored}
@@ -147,7 +151,11 @@ class Reference:
                 _assign_value([param.grad for param in copies], mean * (SCALE if self.is_attached else 1))
 
     def _add_global_weights(self) -> None:
-        """Start every parameter from the value that rank 0 has just before its first update."""
+        """Initialize the global weights and the outer momentum of each trainable parameter that has none yet.
+
+        The initial weights are rank 0's values just before the parameter's first update, and are copied to all
+        replicas.
+        """
         for name, copies in self.list_shared().items():
             if name not in self.rounds.global_weights:
                 self.rounds.global_weights[name] = value = copies[0].detach().clone()
@@ -172,9 +180,9 @@ class Reference:
             _assign_value(shared[name], weight)
 
     def _count_steps(self, ranks: list[int]) -> None:
-        """Count a step on `ranks`, and run the outer step if all replicas reach it together.
+        """Increment the step counters of `ranks`, and run the outer step if it is due on all replicas.
 
-        Until then, the steps of replicas that are already due for the outer step are not counted.
+        If it is due on only some replicas, the outer step is postponed and those replicas' counters do not advance.
         """
         counts = self.rounds.counts
         due = [rank for rank in ranks if self.has_rounds and self.list_due_parameters(counts[rank] + 1)]

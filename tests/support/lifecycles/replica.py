@@ -74,13 +74,16 @@ class Replica:
         self.replace_optimizer()
 
     def apply_event(self, event: Event, setup: Setup, seed: int) -> None:
-        """Apply the part of `event` that needs no other rank, if it has one."""
+        """Perform the rank-local work of a training event by calling the method named ``event.name``, if it exists."""
         self.setup, self.seed = setup, seed
         if hasattr(self, event.name):
             getattr(self, event.name)(**event.arguments)
 
     def list_parameters(self) -> dict[str, Tensor]:
-        """Return the parameters with names and in an order that pruning does not change."""
+        """Return the model's parameters as a dict sorted by name.
+
+        The ``_orig`` suffix that pruning adds is removed, so that pruning changes neither the names nor their order.
+        """
         return dict(sorted((name.removesuffix("_orig"), param) for name, param in self.model.named_parameters()))
 
     def read_weights(self) -> dict[str, np.ndarray]:
@@ -187,7 +190,10 @@ class Replica:
             params[f"teacher.{name}"].lerp_(params[f"encoder.{name}"], 0.5)
 
     def swap_weights(self, by: str) -> None:
-        """Evaluate other weights, as with an exponential moving average, and restore the trained ones."""
+        """Temporarily load random weights, evaluate the model, and restore the trained weights.
+
+        This imitates evaluation with an exponential moving average of the weights.
+        """
         load = self.load_model if by == "load_state_dict" else self._copy_weights
         backup = {name: gather_tensor(x) for name, x in self.model.state_dict().items()}
         load(self._draw_weights())

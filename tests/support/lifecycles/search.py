@@ -1,4 +1,4 @@
-"""Runs random programs in batches, and lets Hypothesis shrink one that fails."""
+"""Runs randomly generated training scenarios in batches, and uses Hypothesis to minimize a failing scenario."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ class Summary:
 
 
 def check_programs(programs: list[Program], summary: Summary) -> None:
-    """Run `programs` in one process group per world size, and fail with the shortest failure."""
+    """Run the training scenarios `programs` on real ranks, and fail the test if any differs from the reference.
+
+    Scenarios with the same world size share a process group. If several fail, the shortest message is reported.
+    """
     plans = [make_plan(program) for program in programs]
     if failures := list(filter(None, find_failures(plans))):
         pytest.fail(min(failures, key=len), pytrace=False)

@@ -53,9 +53,9 @@ class Groups:
 
 
 class Subject:
-    """The training run under test on one rank, which applies events through the real `attach`.
+    """One rank's side of a training run that tests the real `attach` against the reference implementation.
 
-    A rank beyond the number of replicas has no replica, and waits for a restart that includes it.
+    If there are more ranks than model replicas, the extra ranks stay idle until a restart with more replicas.
     """
 
     def __init__(self, setup: Setup, groups: Groups) -> None:
@@ -76,7 +76,10 @@ class Subject:
                 getattr(self, event.name)(**event.arguments)
 
     def close(self, *, may_warn: bool = False) -> None:
-        """Detach the pipeline as the end of the process would, even if the handle was dropped."""
+        """Detach the pipeline and discard the model, to imitate the exit of the training process.
+
+        This works even if the run has dropped its reference to the handle that `attach` returned.
+        """
         if (handle := self._find_handle()) is not None:
             with warnings.catch_warnings():
                 warnings.filterwarnings("always" if may_warn else "ignore", ".* that the ranks have not averaged")
@@ -158,9 +161,10 @@ class Subject:
         return file.getvalue()
 
     def _share_checkpoint(self, group: dist.ProcessGroup | None) -> bytes:
-        """Return the first rank's serialized checkpoint, or this rank's checkpoint under a gradient pipeline.
+        """Save a checkpoint, and return the serialized bytes that this rank should load.
 
-        A gradient pipeline does not restore the replicas, so each rank needs its own file.
+        A run that synchronizes parameters uses the first rank's checkpoint on all ranks. In a run that synchronizes
+        gradients, each rank needs its own checkpoint, because the pipeline does not restore the per-rank replicas.
         """
         files = [self._write_checkpoint() if self.replica else None]
         if self.setup.method != "gradients":
@@ -190,7 +194,11 @@ class Subject:
                 self._adopt_optimizers(optimizers[:saved_replicas])
 
     def _adopt_optimizers(self, candidates: list[list[dict[str, Any]]]) -> None:
-        """Check that a new rank has some saved rank's optimizer state. Continue with rank 0's, like the reference."""
+        """Assert that a newly added rank has loaded one of the saved optimizer states in `candidates`.
+
+        Then overwrite the loaded state with rank 0's saved state, which the reference implementation uses for new
+        ranks.
+        """
         loaded = _list_values(self.replica.save_state()["optimizers"])
         assert loaded in map(_list_values, candidates), "a new rank has the optimizer state of no saved rank"
         for optimizer, saved in zip(self.replica.optimizers, candidates[0], strict=True):
@@ -208,7 +216,11 @@ class Subject:
         self.replica.step_optimizers()
 
     def skip_step(self, rank: int, is_explicit: bool = False) -> None:
-        """Run a step with a NaN gradient on `rank`. Ranks that get NaN clear it, and step only if `is_explicit`."""
+        """Run a training step in which `rank` produces NaN gradients.
+
+        Each rank that ends up with NaN gradients calls `zero_grad`, and skips ``optimizer.step()`` unless `is_explicit`
+        is true.
+        """
         self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
         has_nan = self.rank == rank or self.setup.method == "gradients"
         if has_nan:

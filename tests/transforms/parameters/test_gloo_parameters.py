@@ -37,7 +37,7 @@ def take_local_step(params: dict[str, Tensor], rank: int, step: int) -> dict[str
 
 
 @on_ranks(2, 3, 4)
-def test_averaging_equals_the_simulator(rank: int, n: int):
+def test_parameter_averaging_on_real_ranks_matches_the_simulator(rank: int, n: int):
     complaints: list[str] = []
     for name, pipeline in list(PIPELINES.items())[n - 2 :: 3]:  # each on one number of ranks
         state, states = pipeline.init(tree(0)), [pipeline.init(tree(0)) for _ in range(n)]
@@ -104,7 +104,7 @@ def test_streaming_diloco_matches_the_simulator_and_resumes_with_fragments_in_fl
 
 
 @on_ranks(3, ends={2: KILLED})
-def test_peer_death_with_a_fragment_in_flight_raises_and_keeps_the_state(rank: int, n: int):
+def test_peer_death_during_a_streaming_diloco_sync_raises_and_leaves_the_state_unchanged(rank: int, n: int):
     # The surviving ranks send their fragment at step 1, and need the result at step 3.
     pipeline = pc.chain(pc.streaming_diloco(4, fragments=2, delay=2), pc.all_to_all_avg())
     params, state = tree(0), pipeline.init(tree(0))
@@ -133,7 +133,7 @@ def test_rolling_back_the_state_on_only_one_rank_raises(rank: int, n: int, name:
 
 
 @on_ranks(2)
-def test_nan_in_a_fragment_propagates_to_all_ranks_and_keeps_the_state(rank: int, n: int):
+def test_nan_in_streaming_diloco_propagates_to_all_ranks_and_leaves_the_state_unchanged(rank: int, n: int):
     pipeline = STREAMING["one on its way"]
     trees, states, state = [tree(0)] * n, [pipeline.init(tree(0))] * n, pipeline.init(tree(0))
     for step in range(5):  # sent at step 1, used at step 2
@@ -150,7 +150,7 @@ def test_nan_in_a_fragment_propagates_to_all_ranks_and_keeps_the_state(rank: int
 
 
 @on_ranks(2)
-def test_unfreezing_a_layer_with_a_fragment_in_flight_matches_the_simulator(rank: int, n: int):
+def test_unfreezing_a_layer_during_a_streaming_diloco_sync_matches_the_simulator(rank: int, n: int):
     sync = pc.chain(
         pc.streaming_diloco(2, fragments=2, delay=1), pc.error_feedback(), pc.compress("int8"), pc.ring_reduce()
     )
@@ -193,7 +193,7 @@ def test_ranks_with_mismatched_step_counts_raise(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_every_topology_equals_the_simulator(rank: int, n: int):
+def test_gossip_on_real_ranks_matches_the_simulator_for_every_topology(rank: int, n: int):
     complaints: list[str] = []  # a rank that stops leaves the others waiting
     for name, pipeline in list(pipelines(n).items())[n - 2 :: 3]:  # each on one number of ranks
         trees = [{path: mixed_tree(each)[path] for path in ("w", "half", "count")} for each in range(n)]

@@ -88,9 +88,10 @@ def train_shards(rank, pipeline, mesh, device, **options):
 
 
 def offload_from_the_lazy_device(rank, n):
-    """Check that ``offload=True`` keeps the state on the CPU for parameters on torch's lazy device.
+    """Check that ``offload=True`` keeps the DiLoCo state on the CPU when the parameters are on another device.
 
-    That is the only non-CPU device that holds values on every machine. It can be initialized once per process.
+    The test uses torch's "lazy" device, the only non-CPU device that stores real data and exists on every machine. The
+    lazy backend can be initialized only once per process.
     """
     from torch._lazy import ts_backend
 

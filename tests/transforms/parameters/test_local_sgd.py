@@ -111,7 +111,11 @@ def test_outer_learning_rate_one_equals_parameter_averaging(transform, reducer):
 
 
 def test_diloco_with_gossip_matches_noloco():
-    """NoLoCo's pairs exchange both outer weights and pseudo-gradients; this pipeline sends only the parameters."""
+    """Check that DiLoCo with random pairwise gossip matches a float64 implementation of the NoLoCo algorithm.
+
+    NoLoCo exchanges both outer weights and pseudo-gradients. The pipeline gets the same result by sending only the
+    parameters.
+    """
     outer = pc.sgd(0.7, momentum=0.5)
     trees, _, sent = train(pc.chain(pc.diloco(3, outer=outer), pc.gossip_avg("random_matching")), 18)
     anchors = [{name: p.double() for name, p in start().items()} for _ in range(RANKS)]
@@ -266,7 +270,11 @@ def test_resuming_between_outer_steps_is_bitwise_exact(pipeline):
 
 @pytest.mark.parametrize("codec", ["int8", "sign", pc.codecs.topk(0.3)], ids=repr)
 def test_error_feedback_conserves_compressed_pseudo_gradients(codec):
-    """At outer lr 1, n times the global weights' change plus the residuals is the sum of pseudo-gradients (law 6)."""
+    """Check that DiLoCo with error feedback loses no part of the pseudo-gradients (law 6 in docs/design.md).
+
+    With an outer learning rate of 1, the sum of all pseudo-gradients must equal ``world size * (initial - final global
+    weights) + sum of residuals``.
+    """
     pipeline = pc.chain(pc.diloco(2, outer=pc.sgd(1.0)), pc.error_feedback(), pc.compress(codec), pc.all_to_all_avg())
     total = {name: torch.zeros(p.shape, dtype=torch.float64) for name, p in start().items()}
     trees, states = [start() for _ in range(RANKS)], [pipeline.init(start())] * RANKS
@@ -421,14 +429,14 @@ def test_local_steps_on_digits_are_about_as_accurate_as_averaging_every_step(nam
     assert training.sent == pytest.approx(sent * 2 * 7 / 8, rel=0.03), "6 rounds of a ring over 8 ranks"
 
 
-def test_diloco_example_prints_its_results():
+def test_diloco_example_runs_and_reports_the_bytes_sent():
     output = example("diloco_digits.py", "--steps", "20", n=1)
     assert "Digits, 20 steps on 8 simulated ranks, rounds of 20 steps" in output
     assert re.search(r"DiLoCo, int8 .* [\d,]+ B", output)
 
 
 def test_an_infinite_buffer_is_not_treated_as_overflow():
-    """Attention masks hold -inf, and an outer step that includes such a buffer must still update the parameters."""
+    """Check that DiLoCo's outer step still updates the parameters if a buffer holds -inf, as attention masks do."""
     sync = with_buffers(pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.ring_reduce()), ["mask", "mean"])
     start = {"w": torch.zeros(2), "mask": torch.tensor([0.0, -torch.inf]), "mean": torch.zeros(1)}
     trees = [{**start, "w": torch.full((2,), 3.0 * rank), "mean": torch.tensor([float(rank)])} for rank in range(2)]
@@ -441,7 +449,7 @@ def test_an_infinite_buffer_is_not_treated_as_overflow():
         }
 
 
-def test_a_running_variance_stays_positive_where_ranks_gossip():
+def test_a_running_variance_buffer_stays_positive_under_gossip():
     sync, start = with_buffers(pc.recipes.noloco(1), ["var"]), {"w": torch.ones(1), "var": torch.ones(1)}
     states, trees = [sync.init(start)] * 4, [{"w": torch.ones(1), "var": torch.tensor([0.01 * r])} for r in range(4)]
     for _ in range(12):  # an outer momentum would overshoot
