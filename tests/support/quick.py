@@ -32,7 +32,7 @@ FORMATS = {
     "foundation/state/test_formats.py": 12,
     "foundation/state/test_run_formats.py": 12,
     "foundation/state/test_sharded_formats.py::test_saved_fsdp_and_hsdp_residuals_are_fully_applied_after_loading": 3,
-    "foundation/state/test_slices.py::test_the_slices_of_every_format_load": ALL,
+    "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format": ALL,
 }
 
 ADAPTERS = {
@@ -50,7 +50,7 @@ ADAPTERS = {
     "adapters/test_explicit_state.py": 1,
     "adapters/test_fsdp_shards.py": 1,
     "adapters/test_guard_quiet.py": 1,
-    "adapters/test_hsdp_overlap.py::test_units_are_sent_during_backward_from_the_first_step": 1,
+    "adapters/test_hsdp_overlap.py::test_gradient_communication_overlaps_backward_from_the_first_step": 1,
     "adapters/test_like_ddp.py": 1,
     "adapters/test_loop_arguments.py": ALL,
     "adapters/test_new_parameters.py": 1,
@@ -58,7 +58,7 @@ ADAPTERS = {
     "adapters/test_pickled_handle.py": 1,
     "adapters/test_sample_weights.py::test_every_adapter_weights_gradients_by_sample_count": 7,
     "adapters/test_setups.py": 1,
-    "adapters/test_slices.py::test_slices_change_no_result_without_a_codec": 1,
+    "adapters/test_slices.py::test_sharded_and_unsharded_diloco_state_give_identical_weights_without_compression": 1,
     "adapters/test_sync_grads.py": 1,
     "adapters/test_sync_params.py": 1,
     "adapters/test_unequal_checkpoints.py": 1,
