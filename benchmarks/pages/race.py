@@ -30,7 +30,7 @@ def list_final_rows() -> Iterator[list[str]]:
 
 
 def list_screening_rows() -> Iterator[list[str]]:
-    """Yield each contender's name, best learning rate, batches at that rate, milliseconds per batch, and seconds."""
+    """Yield a table row for each contender with its best learning rate, and its batches and time to the target loss."""
     for name in CONTENDERS:
         tuned, screened = read_tuned(name), read_results("race")[f"{name} / screen"]
         times = [f"{1000 * screened['seconds_per_batch']:.0f}", f"{screened['seconds']:.0f}"]

@@ -35,7 +35,7 @@ async def scatter_shards(x: Chunk, scale: float) -> Tensor:
 async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
     """All-gather the ranks' reduced shards, and store them as the result of the bucket `x`.
 
-    `own` is this rank's shard. `scale` is the factor by which this rank's input enters that shard; see `Comm.encode`.
+    `own` is this rank's shard. Its compression error is divided by `scale` for error feedback; see `Comm.encode`.
     """
     comm = x.comm
     if not _can_use_collectives(x):

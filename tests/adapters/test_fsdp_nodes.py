@@ -121,7 +121,7 @@ def test_residuals_are_preserved_when_loaded_on_another_number_of_shards(after):
 
 
 @pytest.mark.parametrize("extends", [False, True])
-def test_direct_pipeline_call_applies_residuals_saved_for_a_subset_of_shards(extends):
+def test_residuals_saved_under_fsdp_are_applied_by_a_pipeline_without_fsdp(extends):
     """Error-feedback residuals saved for only some FSDP shards are added to the matching rows of the full gradient.
 
     The saved state imitates rank 1 of a two-rank node. It covers shards 1 and 3 of 4, and shard 3 is only padding.

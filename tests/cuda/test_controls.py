@@ -148,7 +148,7 @@ def race_on_rank_1(rank, n):
         (use_gpu_0, None, r"rank 1 has contexts on GPUs \[0\]"),
     ],
 )
-def test_a_race_or_stray_context_on_one_rank_fails_the_test(function, backend, message, tmp_path):
+def test_run_on_gpus_fails_on_a_stream_race_or_a_cuda_context_on_the_wrong_gpu(function, backend, message, tmp_path):
     environment = NEVER_FINISHES | {"STANDIN_LOG": str(tmp_path / "findings")}
     with pytest.raises(pytest.fail.Exception, match=message):
         run_on_gpus(2, function, backend=backend, environment=environment)

@@ -1,7 +1,7 @@
-"""Join the slices of a state in shared memory, so that the ranks of a node need only one whole copy.
+"""Assemble DiLoCo's state, which is sharded across the ranks of a node, into one full copy in shared memory.
 
-Each rank writes its slices into one memory file, and reads the file copy-on-write, so that its edits stay private.
-New pages cost several times as much as the copy, so the file is reused unless a tensor still refers to it.
+Each rank writes its shards into one memory file, and reads the file copy-on-write, so that its edits stay private.
+Page faults make writing a new file several times slower, so the file is reused unless a tensor still refers to it.
 """
 
 from __future__ import annotations

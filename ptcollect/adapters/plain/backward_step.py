@@ -81,7 +81,7 @@ class BackwardStep:
         self._snapshot = GradientSnapshot(self.params) if snapshot else None
 
     def deliver_rest(self) -> None:
-        """Deliver all remaining gradients, including those that earlier passes left."""
+        """Pass all remaining gradients to the pipeline, also those accumulated only in earlier backward passes."""
         if self.arrivals.open:
             rest = {name: param.grad for name, param in self.params.items() if name not in self._versions}
             frozen = [name for name in rest if not self.params[name].requires_grad]

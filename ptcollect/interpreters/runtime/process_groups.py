@@ -30,7 +30,7 @@ used_group = threading.Event()
 
 @dataclass(frozen=True)
 class Members:
-    """One dimension of the user's group, from this rank's point of view."""
+    """The ranks of a process group, or of one dim of a device mesh, and this rank's index among them."""
 
     axis: str | None
     group: Any

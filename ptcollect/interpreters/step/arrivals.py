@@ -240,7 +240,7 @@ _LOOK_AGAIN = 0.2  # seconds
 def is_any_open(passes: Sequence[Arrivals]) -> bool:
     """Return whether any of the backward `passes` may still deliver gradients.
 
-    Synchronizations that were started speculatively are interrupted first, so their passes do not count.
+    This first calls `interrupt` on each pass, which ends it if its gradients can be synchronized again later.
     """
     for arrivals in list(passes):
         arrivals.interrupt()

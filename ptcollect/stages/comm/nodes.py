@@ -73,11 +73,11 @@ class Nodes:
 
 @functools.lru_cache(maxsize=16)
 def make_one_node(size: int) -> Nodes:
-    """Return the description of `size` ranks on one machine."""
+    """Return the node layout in which all `size` ranks are on one machine."""
     return Nodes([0] * size)
 
 
 @functools.lru_cache(maxsize=16)
 def make_separate_nodes(size: int) -> Nodes:
-    """Return the description of `size` ranks that are each on a separate machine."""
+    """Return the node layout in which each of `size` ranks is on a separate machine."""
     return Nodes(range(size))

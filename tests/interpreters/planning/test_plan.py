@@ -476,7 +476,7 @@ def test_the_commands_recommendation_depends_on_the_link_speed(bandwidth, latenc
     assert advice in " ".join(done.output.replace("│", " ").split())
 
 
-def test_the_command_does_not_advise_against_a_fast_pipeline_that_was_not_measured():
+def test_plan_lists_faster_pipelines_whose_convergence_is_unknown():
     link = ("--bandwidth", "100mbit", "--compute", "140ms")
     done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.sparse_loco(10)")
     assert "steps that they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
