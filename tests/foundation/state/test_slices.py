@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
 from ptcollect.adapters.watch import step_state
@@ -315,7 +316,7 @@ def test_sliced_diloco_state_loads_from_every_checkpoint_format(rank, n, version
 @on_ranks(write_slices.RANKS, name=("world-False", "world-True", "nodes-False", "nodes-True"))
 @pretend_large
 def test_read_checkpoint_joins_the_slices_that_release_0_5_consolidated(rank, n, name):
-    between_nodes, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
+    between_nodes = init_device_mesh("cpu", (2, 2)).get_group(0)
     model, _, handle = write_slices.start(write_slices.NODE_SIZE)
     path = Path(write_slices.__file__).with_name("consolidated5.zip")
     with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(path) as archive:
@@ -323,6 +324,8 @@ def test_read_checkpoint_joins_the_slices_that_release_0_5_consolidated(rank, n,
         whole = torch.load(Path(folder, "whole.pt"), weights_only=True)["pipeline"]
         with pytest.raises(pc.PipelineError, match=r"expected slices of leaf 'weight' of shape \(3, 91\)"):
             pc.read_checkpoint(handle.pipeline, torch.nn.Linear(91, 3), Path(folder, name))
+        with pytest.raises(TypeError, match="got 'nodes', which only attach takes"):
+            pc.read_checkpoint(handle.pipeline, model, Path(folder, name), group="nodes")
         model.module.weight.requires_grad_(False)
         handle.load_state_dict(pc.read_checkpoint(handle.pipeline, model, Path(folder, name), group=between_nodes))
     expected = {
