@@ -111,7 +111,7 @@ def test_results_are_written_into_the_gradients_without_a_bucket_copy(rank, n, e
             for owner, copier in (
                 (buckets, "_allocate_results"),
                 (buckets, "round_result"),
-                (buckets.Bucket, "packed"),
+                (buckets.Bucket, "pack_leaves"),
             ):
                 patch.setattr(owner, copier, refuse_copy)
             wrapped(batches[rank]).square().sum().backward()
