@@ -104,7 +104,7 @@ def fall_back(rank, n, obstacle):
     if rank == 1 and obstacle in ("MemoryError", "can't start new thread"):
         same_host.Arena = mock.Mock(side_effect=MemoryError() if obstacle == "MemoryError" else RuntimeError(obstacle))
     if rank == 1 and obstacle == "needs Linux":
-        same_host.sys = mock.Mock(platform="darwin")
+        memory_file.sys = mock.Mock(platform="darwin")
     if rank == 2 and obstacle == "no memfd_create":
         vars(os).pop("memfd_create", None)
         memory_file.ctypes = mock.Mock(CDLL=mock.Mock(return_value=object()))
