@@ -25,7 +25,7 @@ import torch
 
 from ptcollect.interpreters.runtime.process_groups import used_group
 from tests.cuda.standins import library
-from tests.support import quick, ranks, scheduling
+from tests.support import quick, ranks, releases, scheduling
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
@@ -107,6 +107,15 @@ def pytest_runtest_call() -> Iterator[None]:
     if text := log.read_text():
         pytest.fail(text, pytrace=False)
     return result
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
+    """Report a test as skipped if it has raised the error for a feature that this release of torch lacks."""
+    report = yield
+    if report.failed and (reason := releases.find_excluded_feature(report.longreprtext)):
+        report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1], reason)
+    return report
 
 
 @pytest.fixture

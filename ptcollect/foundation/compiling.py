@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +18,7 @@ _REASON = (
     "of ptcollect, only pipeline(tree) and pipeline.update can be in a graph; move chain, init, start, pc.vmap, "
     "simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
+_DISABLE_OPTIONS = {"reason": _REASON} if "reason" in inspect.signature(torch.compiler.disable).parameters else {}
 
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:
@@ -40,8 +42,11 @@ def skip_frames(function: Callable[P, R]) -> Callable[P, R]:
     with suppress(AttributeError):  # then the compiler tries, and mostly finds nothing to compile
         frames: Any = torch._C._dynamo.eval_frame
         function.__code__ = function.__code__.replace()  # the mark is on the code, which closures share
-        skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+        if hasattr(frames, "set_code_exec_strategy"):
+            skip = frames._FrameAction.SKIP
+            frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+        else:  # torch 2.6 can skip only the function's own frame
+            frames.skip_code(function.__code__)
     return function
 
 
@@ -62,7 +67,7 @@ def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable
         if is_compiling and recorder and recorder[0]():
             return recorder[1](*args, **kwargs)
         if not disabled:
-            disabled.append(torch.compiler.disable(function, reason=_REASON))  # type: ignore[no-untyped-call]
+            disabled.append(torch.compiler.disable(function, **_DISABLE_OPTIONS))  # type: ignore[no-untyped-call]
         return disabled[0](*args, **kwargs)
 
     return call

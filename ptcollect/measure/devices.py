@@ -9,6 +9,8 @@ from typing import cast
 import torch
 import torch.distributed as dist
 
+from ptcollect.foundation.torch_internals.accelerator import accelerator
+
 CPU = torch.device("cpu")
 
 
@@ -21,16 +23,14 @@ def select_device(name: str, backend: str) -> tuple[torch.device, str]:
     Raises:
         ValueError: the device or the backend is not available.
     """
-    accelerator = None if name == "cpu" else torch.accelerator.current_accelerator(check_available=True)
-    if accelerator is not None and not name:
+    available = None if name == "cpu" else accelerator.current_accelerator(check_available=True)
+    if available is not None and not name:
         enough = torch.accelerator.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-        name = accelerator.type if enough and accelerator.type in ("cuda", "xpu") else "cpu"
+        name = available.type if enough and available.type in ("cuda", "xpu") else "cpu"
     device = CPU
     if name not in ("", "cpu"):
-        if accelerator is None or name != accelerator.type:
-            raise ValueError(
-                f"--device: expected cpu{f' or {accelerator.type}' if accelerator else ''} here, got {name!r}"
-            )
+        if available is None or name != available.type:
+            raise ValueError(f"--device: expected cpu{f' or {available.type}' if available else ''} here, got {name!r}")
         device = torch.device(name, int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count())
         torch.accelerator.set_device_index(device)
     backend = backend or dist.get_default_backend_for_device(device)

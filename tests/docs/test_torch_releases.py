@@ -5,7 +5,7 @@ import re
 import pytest
 
 from ptcollect.commands.diagnostics import agreement
-from ptcollect.foundation.torch_internals import PARTLY_TESTED, TESTED
+from ptcollect.foundation.torch_internals.releases import PARTLY_TESTED, TESTED
 from tests.commands.test_commands import facts
 from tests.support.pages import DOCS, ROOT
 

@@ -186,7 +186,7 @@ def treats_elements_alike(pipeline: Pipeline) -> bool:
 
 def uses_all_parameters(ddp: Any) -> bool:
     """Return whether `ddp` requires a gradient for each parameter in every pass."""
-    return not (ddp.find_unused_parameters or ddp.static_graph or ddp.skip_all_reduce_unused_params)
+    return not (ddp.find_unused_parameters or ddp.static_graph or getattr(ddp, "skip_all_reduce_unused_params", False))
 
 
 def find_callers(hook: object, params: Iterable[Tensor]) -> list[Any]:

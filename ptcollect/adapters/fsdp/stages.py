@@ -13,6 +13,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.foundation.torch_internals.models import root_mesh
 
 _KEY = "ptcollect/gathers_state/{}"
@@ -47,5 +48,4 @@ def _find_meshes(layout: ModelLayout) -> tuple[Any, Any]:
 
 
 def _get_store() -> Any:
-    world: Any = dist.group.WORLD
-    return world.get_group_store()
+    return get_store(dist.group.WORLD)

@@ -11,9 +11,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.compiling import eager, skip_frames
 from ptcollect.foundation.heap import find_instances
-from ptcollect.foundation.torch_internals import never_compile
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
 from ptcollect.foundation.torch_internals.models import ddp_parameters
@@ -68,7 +67,7 @@ def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
     The first call searches the heap and installs a global hook for new modules; importing the package installs none.
     """
     if not _hooks:
-        never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
+        skip_frames(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
         _hooks.append(nn.modules.module.register_module_module_registration_hook(register_wrapper))
         search_wrappers()
     if dist.is_initialized():

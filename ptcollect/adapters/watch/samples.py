@@ -11,6 +11,7 @@ from torch import Tensor
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
 from ptcollect.foundation.leaves.events import record_event
 from ptcollect.foundation.torch_internals import tensor_version
+from ptcollect.foundation.torch_internals.accelerator import accelerator
 
 _ELEMENTS = 256  # of each tensor
 _WITNESSES = 8
@@ -29,8 +30,8 @@ class Sample:
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         parts = [_pick_elements(local(tensor).detach()) for tensor in tensors] or [torch.empty(0, device="cpu")]
         self.sizes = [len(part) for part in parts]
-        device, accelerator = parts[0].device, torch.accelerator.current_accelerator()
-        has_streams = accelerator is not None and device.type == accelerator.type
+        device, current = parts[0].device, accelerator.current_accelerator()
+        has_streams = current is not None and device.type == current.type
         values = torch.cat([part.to(device, torch.float32, non_blocking=has_streams) for part in parts])
         self._values = values.nan_to_num_(0.0, 0.0, 0.0).to("cpu", non_blocking=has_streams)
         self._copied = record_event(device) if has_streams else None

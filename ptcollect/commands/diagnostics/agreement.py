@@ -10,7 +10,7 @@ from typing import Any
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
 from ptcollect.commands.diagnostics.launch import explain_launch
-from ptcollect.foundation.torch_internals import PARTLY_TESTED, TESTED, get_release
+from ptcollect.foundation.torch_internals.releases import PARTLY_TESTED, TESTED, get_release
 from ptcollect.interpreters.runtime.nodes import Placement, group_by_node
 
 INSIDE = ("docker", "br-", "veth", "virbr")

@@ -6,6 +6,7 @@ does not tell which thread has entered a collective, or whether it has ended.
 
 from __future__ import annotations
 
+import math
 import pickle
 from collections.abc import Collection
 from contextlib import suppress
@@ -66,7 +67,8 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
     names, known = _RECORDERS if includes_host else _DEVICE_RECORDERS, count_operations()
     pending = []
     for record in (record for name in names for record in _list_records(name, only_active=True)):
-        is_own = int(record["thread_id"]) in threads or record["thread_name"].startswith(_AUTOGRAD_THREAD)
+        thread = record.get("thread_id")  # older releases do not record it
+        is_own = thread is None or int(thread) in threads or record["thread_name"].startswith(_AUTOGRAD_THREAD)
         is_current = record["time_created_ns"] >= since and record["process_group"][0] in known
         if is_own and is_current and not record["retired"]:
             pending.append(_read_entry(record))
@@ -83,6 +85,17 @@ def find_last_entered() -> dict[str, int]:
     newest = [dict(map(_read_entry, _list_records(name, only_active=False))) for name in _RECORDERS]
     recorded = dict(sorted(entry for entries in newest for entry in entries.items()))
     return {name: min(count, recorded.get(name, count)) for name, count in count_operations().items()}
+
+
+def list_all_reduce_sizes(ranks: frozenset[int], since: int) -> list[int]:
+    """Return the number of elements of each all-reduce since the `time.time_ns` `since`, on groups with all `ranks`."""
+    groups = {name for name in count_operations() if ranks.issubset(list_members(name))}
+    sizes = []
+    for record in (record for name in _RECORDERS for record in _list_records(name, only_active=False)):
+        is_all_reduce = "allreduce" in record["profiling_name"].replace("_", "")
+        if is_all_reduce and record["time_created_ns"] >= since and record["process_group"][0] in groups:
+            sizes.append(sum(map(math.prod, record["input_sizes"])))
+    return sizes
 
 
 def _read_entry(record: dict[str, Any]) -> Entry:

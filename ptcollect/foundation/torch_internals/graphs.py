@@ -9,10 +9,11 @@ import torch
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals import _part
+from ptcollect.foundation.torch_internals.releases import ONE_GRAPH
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_INSTEAD = "call the pipeline outside the graph, as torch.compile does without fullgraph=True"
+_INSTEAD = ONE_GRAPH.workaround
 
 
 def run_at_trace_time(function: F) -> F:
@@ -39,7 +40,8 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
 
     The operator stays registered as long as the returned library object is alive.
     """
-    register_effect = _part("library.Library._register_effectful_op", _INSTEAD)
+    if not hasattr(torch.library.Library, "_register_effectful_op"):
+        raise ONE_GRAPH.build_error()
     ordered = _part("_library.effects.EffectType.ORDERED", _INSTEAD)
     # Without the first tag, a tracer runs an operator whose inputs are constants, and keeps only its result.
     tags = torch.Tag.nondeterministic_seeded, torch.Tag.cudagraph_unsafe, torch.Tag.needs_exact_strides
@@ -47,7 +49,7 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
     library.define(name + schema, tags=tags)
     library.impl(name, real, "CompositeExplicitAutograd")
     torch.library.register_fake(f"ptcollect::{name}", fake, lib=library)
-    register_effect(library, f"ptcollect::{name}", ordered)
+    library._register_effectful_op(f"ptcollect::{name}", ordered)
     return library
 
 

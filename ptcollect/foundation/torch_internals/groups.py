@@ -71,15 +71,25 @@ def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
     return is_pair_closed(backend, peer)
 
 
+def get_store(group: Any) -> Store:
+    """Return the store of `group`. Older releases have no method for it."""
+    if hasattr(group, "get_group_store"):
+        return cast("Store", group.get_group_store())
+    return dist.distributed_c10d._get_process_group_store(group)
+
+
 def reconnect_store(store: Any) -> Any:
     """Return a clone of a TCP-based `store` with its own connection. Other stores are returned unchanged.
 
-    A shared connection is blocked while any thread waits for a key, as ``new_group`` does.
+    A shared connection is blocked while any thread waits for a key, as ``new_group`` does. Where torch cannot clone
+    a store, the result lacks its prefixes, so the caller must add a unique one.
     """
     base = store
     while type(base).__name__ == "PrefixStore":
         base = base.underlying_store
-    return store.clone() if type(base).__name__ == "TCPStore" else store
+    if type(base).__name__ != "TCPStore":
+        return store
+    return store.clone() if hasattr(store, "clone") else open_tcp_store(base.host, base.port, timeout=base.timeout)
 
 
 def is_pair_closed(backend: Any, peer: int) -> bool:
@@ -177,6 +187,12 @@ class PatientStore(Store):
             time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # back off, to keep the store responsive
 
 
+def can_connect_lazily() -> bool:
+    """Return whether gloo can connect a pair of ranks at its first message, as it can from torch 2.8."""
+    gloo: Any = torch._C._distributed_c10d.ProcessGroupGloo
+    return "lazy_init" in gloo.create_device.__doc__
+
+
 def connect_gloo(
     store: Store,
     rank: int,
@@ -201,8 +217,9 @@ def connect_gloo(
     kind = _part("distributed.ProcessGroupGloo", "use a build of torch that has gloo")
     interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
     places = [listen] if listen else [{"interface": name} for name in interfaces]
-    devices = [kind.create_device(**place, lazy_init=lazily) for place in places[: 1 if lazily else None]]
-    devices = devices or [kind.create_default_device(lazy_init=lazily)]
+    mode = {"lazy_init": lazily} if can_connect_lazily() else {}
+    devices = [kind.create_device(**place, **mode) for place in places[: 1 if lazily else None]]
+    devices = devices or [kind.create_default_device(**mode)]
     options = _part("distributed.ProcessGroupGloo._Options", "use a build of torch that has gloo")()
     options._timeout, options._devices = timeout, [device for device in devices for _ in range(copies)]
     return kind(store, rank, size, options)

@@ -62,7 +62,9 @@ def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_
 
 def root_mesh(mesh: Any) -> Any:
     """Return the DeviceMesh that `mesh` was sliced or flattened from."""
-    return getattr(mesh, "_root_mesh", None) or mesh
+    if hasattr(mesh, "_root_mesh"):
+        return mesh._root_mesh or mesh
+    return torch.distributed.device_mesh._mesh_resources.get_root_mesh(mesh)  # before torch 2.10
 
 
 # DistributedDataParallel --------------------------------------------------------------------------------------------
@@ -178,6 +180,11 @@ def ddp_hooks(ddp: Any) -> list[Any]:
 def ddp_ignored_names(module: Any) -> Sequence[str]:
     """Return the names of the parameters and buffers that `module` asks DDP to leave alone."""
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+
+
+def is_ignored_by_ddp(param: Tensor) -> bool:
+    """Return whether ``_set_params_and_buffers_to_ignore_for_model`` has marked `param`, on whichever module."""
+    return getattr(param, "_ddp_ignored", False)
 
 
 def collect_parameter_ids(module: torch.nn.Module) -> set[int]:

@@ -74,8 +74,7 @@ class Members:
     @cached_property
     def store(self) -> Store:
         """The store that the members use for rendezvous."""
-        store: Store = self.group.get_group_store()
-        return store
+        return groups.get_store(self.group)
 
     @cached_property
     def backends(self) -> dict[str, str]:

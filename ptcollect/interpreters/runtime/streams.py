@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import Any
 
 import optree
-from torch import Tensor, accelerator, device, get_device_module
+from torch import Tensor, device, get_device_module
 
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.events import get_current_stream, record_event
@@ -19,6 +19,7 @@ from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.spans import Spans
 from ptcollect.foundation.torch_internals import get_sparse_parts
+from ptcollect.foundation.torch_internals.accelerator import accelerator
 
 
 class SideStreams(dict[device, Any]):

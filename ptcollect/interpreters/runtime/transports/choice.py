@@ -166,7 +166,8 @@ def _connects_lazily(members: Members) -> bool:
     If the group has a device backend, gloo mostly carries control messages, which use 2 log2(n) of the peers. gloo can
     connect lazily only over plain TCP, and with one connection for each pair, as large groups have.
     """
-    return _has_device_backend(members) and members.size > _MAX_EAGER_RANKS and _is_gloo_plain() and not _has_libuv()
+    is_useful = _has_device_backend(members) and members.size > _MAX_EAGER_RANKS
+    return is_useful and _is_gloo_plain() and not _has_libuv() and groups.can_connect_lazily()
 
 
 def _needs_sockets(peers: Peers) -> bool:

@@ -1,0 +1,36 @@
+"""`torch.accelerator`, completed with the functions that torch 2.6 and 2.7 lack."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+
+def _find_accelerator(check_available: bool = False) -> torch.device | None:
+    # torch 2.6 raises if there is no device. It also initializes the driver, which a forked child then cannot use.
+    is_cuda_build = torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]
+    if is_cuda_build and not check_available:
+        return torch.device("cuda")
+    return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+
+
+@contextmanager
+def _select_device(index: int | None) -> Iterator[None]:
+    with torch.get_device_module(torch.accelerator.current_accelerator()).device(index):
+        yield
+
+
+accelerator: Any = torch.accelerator
+"""Provides ``current_accelerator`` and ``device_index``."""
+if not hasattr(accelerator, "device_index"):
+    accelerator = SimpleNamespace(current_accelerator=_find_accelerator, device_index=_select_device)
+
+
+def is_in_bad_fork() -> bool:
+    """Whether this process is a fork of one that had initialized the accelerator's driver, and so cannot use it."""
+    device = accelerator.current_accelerator()
+    return device is not None and bool(getattr(torch.get_device_module(device), "_is_in_bad_fork", bool)())
