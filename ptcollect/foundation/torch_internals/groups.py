@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -115,6 +116,14 @@ def set_timeout(backend: Any, timeout: timedelta) -> None:
         backend.set_timeout(timeout)
     else:  # older releases lack that method, and gloo's would also change how long a pair may take to connect
         backend.options._timeout = timeout
+
+
+def set_group_timeout(group: Any, timeout: timedelta) -> None:
+    """Change how long the operations of a registered `group` may take."""
+    if hasattr(group, "set_timeout"):
+        group.set_timeout(timeout)
+    else:
+        dist.distributed_c10d._set_pg_timeout(timeout, group)
 
 
 _BACKENDS = {
@@ -340,12 +349,32 @@ def defer_communicators() -> Iterator[Any]:
         world.bound_device_id = device
 
 
+def _requires_registered_groups() -> bool:
+    """Return whether ``isend`` and ``irecv`` look up the peer's global rank, as they do in torch 2.6."""
+    canonicalize: Any = getattr(dist.distributed_c10d, "_canonicalize_group_rank", None)
+    try:
+        return canonicalize is not None and canonicalize(object(), None, 0) != 0
+    except ValueError:
+        return True
+
+
+def _post_message(method: str, tensor: torch.Tensor, group: Any, tag: int, group_src: int) -> Any:
+    # batch_isend_irecv passes the peer as `group_src` to any function other than isend.
+    return getattr(group, method)([tensor], group_src, tag)
+
+
+_REQUIRES_REGISTERED_GROUPS = _requires_registered_groups()
+
+
 class PrivateP2POp(dist.P2POp):
     """A ``P2POp`` on a group that torch has not registered, and whose global ranks it therefore cannot look up."""
 
     def __init__(self, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> None:
         self.op, self.tensor, self.group, self.tag = op, tensor, group, tag
         self.peer = self.group_peer = peer
+        self.is_send = op is dist.distributed_c10d.isend
+        if _REQUIRES_REGISTERED_GROUPS:
+            self.op = partial(_post_message, "send" if self.is_send else "recv")
 
 
 def wrap_backend(backend: Any, device: torch.device) -> Any:

@@ -77,14 +77,14 @@ class GlooTransport(BackendTransport):
         self._add_buffers(receive, buffers)
         backend, rank, lanes = self._get_backend(), self._rank, self._lanes
         tag = self._first_tag + tag * lanes
-        ops: list[dist.P2POp] = []
+        ops: list[Any] = []
         for peer in receive:
             ops += [PrivateP2POp(c10d.irecv, buffers[peer], peer, backend, tag + (peer > rank) % lanes)]
         for peer in send:
             ops += [PrivateP2POp(c10d.isend, send[peer], peer, backend, tag + (rank > peer) % lanes)]
         works, operations = dist.batch_isend_irecv(ops) if ops else [], []
         for op, work in zip(ops, works, strict=True):
-            action = "sending" if op.op is c10d.isend else "receiving"
+            action = "sending" if op.is_send else "receiving"
             # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
             operations += [Operation(action, op.tensor.nbytes, op.peer, partial(work.wait, self.timeout))]
         return operations
