@@ -64,6 +64,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Confi
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):
             item.add_marker(needs_hash_store)
+        if isinstance(item, pytest.DoctestItem) and "fully_shard(" in (item.dtest.docstring or ""):
+            item.add_marker(releases.needs_fsdp2)  # a failure would leave its process group behind
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -111,7 +113,7 @@ def pytest_runtest_call() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    """Report a test as skipped if it has raised the error for a feature that this release of torch lacks."""
+    """Report a test as skipped if it fails on a feature that this release of torch lacks."""
     report = yield
     if report.failed and (reason := releases.find_excluded_feature(report.longreprtext)):
         report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1], reason)

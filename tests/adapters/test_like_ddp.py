@@ -12,6 +12,7 @@ from torch.distributed.algorithms import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.support.platforms import needs_torch
 from tests.support.ranks import on_ranks
 
 MEAN = pc.chain(pc.bucketize(), pc.ring_reduce())
@@ -161,6 +162,7 @@ def test_wait_raises_after_a_failed_backward_and_the_next_step_works(rank, n, us
     assert gradients(model) == [1, 1, 1]
 
 
+@needs_torch("2.10", "grad_dtype")
 @on_ranks(2, adapter=("overlap", "sync_grads"))
 def test_grad_dtype_is_preserved_with_unused_parameters(rank, n, adapter):
     model = Sum().bfloat16()

@@ -220,4 +220,4 @@ def test_gloo_exchanges_go_through_batch_isend_irecv(rank, n):
         with mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as start:
             assert reducer(torch.full((300,), 3.0 * rank), group=group, check="off").tolist() == [3] * 300
         ops = [op for call in start.call_args_list for op in call.args[0]]
-        assert sum(op.tensor.nbytes for op in ops if op.op is dist.isend) == 1200 * 2 * (n - 1) // n
+        assert sum(op.tensor.nbytes for op in ops if op.is_send) == 1200 * 2 * (n - 1) // n

@@ -1,19 +1,47 @@
 """Lets the tests run on older releases of torch, where they skip the features that docs/limits.md excludes."""
 
+import warnings
+
 import torch
 
 from ptcollect.foundation.torch_internals import releases
+from ptcollect.foundation.torch_internals.releases import FSDP2
+from tests.support.platforms import needs_torch
 
 FEATURES = [each for each in vars(releases).values() if isinstance(each, releases.Feature)]
-EXCLUDED = [feature for feature in FEATURES if torch.__version__ < feature.release]
+
+# The first release with a feature, its name, and a text in the failure of a test that uses it on an older one.
+EXCLUSIONS = [
+    *[(feature.release, feature.name, str(feature.build_error())) for feature in FEATURES],
+    # Before that release, torch's own FSDP2 fails on CPUs, and so does a test's reference.
+    (FSDP2.release, FSDP2.name, "distributed/fsdp/_fully_shard/"),
+    (FSDP2.release, FSDP2.name, "fully_shard() got an unexpected keyword argument"),
+    ("2.11", "DDP modules that a newer torch has pickled", "Can't get attribute '_BucketCapacityConfig'"),
+]
+
+# Warnings of torch about itself, and the first release that is known not to give them.
+OLD_WARNINGS = {
+    "Detected mismatched keys in state dict after all gather": "2.7",
+    "DTensor random operators may not have complete support on cpu": "2.11",
+    "Sparse invariant checks are implicitly disabled": "2.13",  # even for an explicit check_invariants=False
+}
+
+needs_fsdp2 = needs_torch(FSDP2.release, FSDP2.name)
+needs_recorder = needs_torch("2.11", "a flight recorder that is on by default")
 
 
 def find_excluded_feature(failure):
-    """Return the reason to skip a test whose `failure` has the error of an excluded feature, or "" for any other."""
-    for feature in EXCLUDED:
-        if str(feature.build_error()) in failure:
-            return f"needs torch {feature.release}: {feature.name}"
+    """Return the reason to skip a test whose `failure` comes from an excluded feature, or "" for any other."""
+    for release, name, text in EXCLUSIONS:
+        if torch.__version__ < release and text in failure:
+            return f"needs torch {release}: {name}"
     return ""
+
+
+def ignore_old_warnings():
+    for message, release in OLD_WARNINGS.items():
+        if torch.__version__ < release:
+            warnings.filterwarnings("ignore", message)
 
 
 def clear_sharding_caches():

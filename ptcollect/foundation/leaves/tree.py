@@ -245,7 +245,10 @@ def _unwrap_subclass(leaf: Any, path: str) -> Tensor:
             f"leaf {path!r} is a DTensor whose ranks hold addends that have not been summed yet: {leaf.placements}; "  # type: ignore[attr-defined]
             "call .redistribute() on it first"
         )
-    return local(leaf).as_subclass(Tensor)
+    try:
+        return local(leaf).as_subclass(Tensor)
+    except RuntimeError:  # a wrapper subclass keeps its type, for which older releases of torch raise
+        return local(leaf)
 
 
 def _suggest_tree(value: Any, path: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import warnings
 from collections.abc import Iterable
 from typing import Any, TypeAlias
 
@@ -15,6 +14,7 @@ from ptcollect.foundation.state.formats import list_shards, select_shard
 from ptcollect.foundation.state.layout import State, nest_entries
 from ptcollect.foundation.state.slices import count_saved_twins, list_slice_slots, name_slices
 from ptcollect.foundation.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
+from ptcollect.foundation.torch_internals import load_on_this_rank
 
 Keys: TypeAlias = "tuple[str, ...]"
 
@@ -86,13 +86,9 @@ class Folder:
         return states, len(owners)
 
     def _read(self, wanted: Iterable[Keys]) -> dict[Keys, Any]:
-        from torch.distributed.checkpoint.state_dict_loader import load
-
         names = {keys: self._names[keys] for keys in wanted}
         values = {name: _make_placeholder(self._items[name]) for name in names.values()}
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torch.distributed is ")  # it remarks on no_dist
-            load(values, storage_reader=self._reader, no_dist=True)
+        load_on_this_rank(values, self._reader)
         return {keys: values[name] for keys, name in names.items()}
 
 

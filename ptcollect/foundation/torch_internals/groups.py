@@ -17,7 +17,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
-from ptcollect.foundation.torch_internals import _part
+from ptcollect.foundation.torch_internals import _part, exists
+from ptcollect.foundation.torch_internals.releases import UNREGISTERED_GROUPS
 
 _PROBE_TAG = 2**31 - 1009
 
@@ -76,6 +77,8 @@ def get_store(group: Any) -> Store:
     """Return the store of `group`. Older releases have no method for it."""
     if hasattr(group, "get_group_store"):
         return cast("Store", group.get_group_store())
+    if not exists(group):
+        raise UNREGISTERED_GROUPS.build_error()
     return dist.distributed_c10d._get_process_group_store(group)
 
 
@@ -155,6 +158,8 @@ def open_tcp_store(host: str, port: int, **options: Any) -> Store:
     """Return a ``TCPStore`` that does not wait for its clients. It uses libuv where torch's own does."""
     if torch.__version__ < "2.16":  # later releases have only libuv, and warn of the option
         options["use_libuv"] = os.environ.get("USE_LIBUV", "0" if sys.platform == "win32" else "1") == "1"
+    if torch.__version__ < "2.8" and "master_listen_fd" in options:  # its libuv server cannot take over a socket
+        options["use_libuv"] = False
     stores: Any = dist
     return cast("Store", stores.TCPStore(host, port, wait_for_workers=False, **options))
 
@@ -350,7 +355,7 @@ def defer_communicators() -> Iterator[Any]:
 
 
 def _requires_registered_groups() -> bool:
-    """Return whether ``isend`` and ``irecv`` look up the peer's global rank, as they do in torch 2.6."""
+    """Return whether ``isend`` and ``irecv`` look up the peer's global rank, as they do before torch 2.8."""
     canonicalize: Any = getattr(dist.distributed_c10d, "_canonicalize_group_rank", None)
     try:
         return canonicalize is not None and canonicalize(object(), None, 0) != 0

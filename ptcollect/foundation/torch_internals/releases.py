@@ -45,9 +45,14 @@ class Feature(NamedTuple):
 
 FSDP2 = Feature("a pipeline on an FSDP2 model", "2.8", "use DDP")
 FSDP2_COLLECTIVES = Feature(
-    "a pipeline between FSDP2's shards, or weights=,",
+    "replacing FSDP2's reduce-scatter or all-gather",
     "2.9",
-    'run the pipeline between the replicas of HSDP, with group=mesh["replicate"]',
+    'run the pipeline between the replicas of HSDP, with group=mesh["replicate"] and without weights=',
+)
+UNREGISTERED_GROUPS = Feature(
+    "a group that torch.distributed has not registered",
+    "2.9",
+    "pass a group from new_group, or Peers",
 )
 ONE_GRAPH = Feature(
     "a call inside a graph",
