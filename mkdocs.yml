@@ -5,6 +5,7 @@ nav:
   - Start:
       - Overview: index.md
       - Quickstart: quickstart.md
+      - Existing jobs: jobs.md
       - Concepts: concepts.md
       - Which pipeline?: choosing.md
   - Guides:

@@ -69,6 +69,7 @@ RUN_ELSEWHERE = {
     "quickstart.md": ("docs/test_quickstart.py", 2),
     "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
+    "jobs.md": ("docs/test_jobs.py", 3),
     "meshes.md": ("lora/test_lora.py", 1),
 }
 """The test that runs a page's `py` blocks, and how many it runs."""
@@ -91,8 +92,9 @@ def test_every_code_block_has_a_known_language():
 def test_commands_and_files_named_in_the_docs_exist(page: Path):
     text = page.read_text(encoding="utf-8")
     shell = "".join(block.text for block in read_blocks(page, "sh", "bash"))
+    makefiles = "".join((ROOT / name).read_text(encoding="utf-8") for name in ("Makefile", "tests/tools/tools.mk"))
     for target in re.findall(r"^make ([a-z-]+)", shell, re.MULTILINE) + re.findall(r"`make ([a-z-]+)", text):
-        assert f"\n{target}:" in (ROOT / "Makefile").read_text(encoding="utf-8")
+        assert f"\n{target}:" in makefiles
     assert set(re.findall(r"-m benchmarks ([a-z]\w*)", text)) <= set(find_benchmarks())
     for path in re.findall(r"\b(?:benchmarks|examples|tests|ptcollect)/[\w/]+\.(?:py|md|json)\b", text):
         assert (ROOT / path).exists()

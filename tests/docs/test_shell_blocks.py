@@ -28,6 +28,8 @@ RUN_ELSEWHERE = {
     "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",
+    "torchrun --nproc-per-node 2 llama_factory.py job.yaml",  # these two in `make test-tools`
+    "swift sft job.yaml --external_plugins swift_plugin.py --callbacks ptcollect",
     # These two with a tiny model, in test_finetune.py and `python -m benchmarks two_nodes`.
     "torchrun --nproc-per-node 2 examples/finetune.py book.txt --sync sqrt8",
     (

@@ -1,0 +1,109 @@
+"""A stateless pipeline, such as "sqrt8", in place of the gradient all-reduce of DeepSpeed's ZeRO-1 and ZeRO-2.
+
+Copy this file next to your script. In a custom loop, call `sync_zero("sqrt8", engine)` after `deepspeed.initialize`.
+Under the Hugging Face Trainer, add `ZeroCallback("sqrt8")`. Only that class needs transformers and accelerate.
+
+DeepSpeed still accumulates, clips, skips steps that overflow, and writes the checkpoints. The limits are:
+
+* It replaces `allreduce_bucket`, an undocumented method of the optimizer. It is tested with DeepSpeed 0.20.4 on CPUs,
+  where `overlap_comm` uses no streams.
+* The pipeline sees one flat bucket of scaled gradients at a time. Do not use stages that need names, shapes or
+  magnitudes, such as `partition` and `clip_by_global_norm`. A quantizer's block may span two parameters.
+* The all-gather of the updated weights stays uncompressed, and no guard watches the training.
+"""
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate.state import AcceleratorState
+from deepspeed import DeepSpeedEngine
+from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
+from transformers import TrainerCallback
+
+import ptcollect as pc
+
+
+def sync_zero(pipeline: pc.Pipeline | str, engine: DeepSpeedEngine) -> None:
+    """Make `engine` average its gradients with `pipeline`. Call it on all ranks, before the first backward pass.
+
+    Raises:
+        ValueError: the pipeline or one of DeepSpeed's settings is not supported.
+    """
+    config = engine._config._param_dict  # engine.config may be a file name
+    _replace_all_reduce(_read_pipeline(pipeline), engine.optimizer, config)
+
+
+class ZeroCallback(TrainerCallback):
+    """Does what `sync_zero` does, for the engine that the Trainer creates when training begins."""
+
+    def __init__(self, pipeline: pc.Pipeline | str) -> None:
+        self.pipeline = _read_pipeline(pipeline)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        plugin = AcceleratorState().deepspeed_plugin
+        if plugin is None:
+            raise ValueError("expected a Trainer that uses DeepSpeed, got one that does not; use SyncCallback")
+        # Callbacks do not receive the engine, but they receive accelerate's wrapper around its optimizer.
+        _replace_all_reduce(self.pipeline, kwargs["optimizer"].optimizer, plugin.deepspeed_config)
+
+
+def _replace_all_reduce(pipeline: pc.Pipeline, optimizer: Any, config: dict[str, Any]) -> None:
+    _check_optimizer(optimizer, config)
+    _check_settings(optimizer, config)
+
+    def allreduce_bucket(
+        bucket: list[torch.Tensor],
+        communication_data_type: torch.dtype = optimizer.communication_data_type,
+        *,
+        divide: bool = True,
+        process_group: dist.ProcessGroup | None = None,
+        **_: Any,
+    ) -> torch.Tensor:
+        group = optimizer.dp_process_group if process_group is None else process_group
+        flat = torch.cat([gradient.flatten() for gradient in bucket]).to(communication_data_type)
+        mean = pipeline(flat, group=group, donate=True)
+        # Without `divide`, DeepSpeed has already divided the gradients, and expects their sum.
+        return mean if divide else mean.mul_(group.size())
+
+    optimizer.allreduce_bucket = allreduce_bucket
+
+
+def _read_pipeline(pipeline: pc.Pipeline | str) -> pc.Pipeline:
+    parsed = pc.parse(pipeline) if isinstance(pipeline, str) else pipeline
+    if not isinstance(parsed, pc.Pipeline) or not parsed.consensus:
+        raise ValueError(f'expected a pipeline that gives all ranks the same mean, got {pipeline!r}; use "sqrt8"')
+    if parsed.stateful:  # a bucket has no name by which to find its state in the next step
+        raise ValueError(f'expected a stateless pipeline, got {pipeline!r}; use "sqrt8" or "sqrt4"')
+    return parsed
+
+
+def _check_optimizer(optimizer: Any, config: dict[str, Any]) -> None:
+    """Raise unless DeepSpeed has chosen the optimizer that reduces its gradients with `allreduce_bucket`."""
+    stage = config.get("zero_optimization", {}).get("stage", 0)
+    if stage not in (1, 2):
+        fix = "switch to FSDP2" if stage == 3 else "use DDP"
+        raise ValueError(f"expected ZeRO stage 1 or 2, got stage {stage}; change the stage, or {fix}")
+    if type(optimizer) is not DeepSpeedZeroOptimizer:  # ZenFlow's subclass has its own reduction
+        name = type(optimizer).__name__
+        fix = 'remove "grad_accum_dtype", or use stage 2' if name == "BF16_Optimizer" else 'remove "zenflow"'
+        raise ValueError(f"expected DeepSpeedZeroOptimizer, got {name}, which bypasses the pipeline; {fix}")
+    if not hasattr(optimizer, "allreduce_bucket"):
+        raise ValueError("expected an optimizer with allreduce_bucket, got one without; install deepspeed==0.20.4")
+
+
+def _check_settings(optimizer: DeepSpeedZeroOptimizer, config: dict[str, Any]) -> None:
+    """Raise for a setting that would bypass the pipeline, or that the pipeline would ignore."""
+    bypassed, ignored = "which bypasses the pipeline", "which the pipeline would ignore"
+    settings = [
+        ("reduce_scatter", True, optimizer.reduce_scatter, bypassed),
+        ("deepcompile", False, config.get("compile", {}).get("deepcompile", False), bypassed),
+        ("use_multi_rank_bucket_allreduce", True, optimizer.use_multi_rank_bucket_allreduce, ignored),
+        ("gradient_allreduce_op", "mean", "mean" if optimizer.gradient_average else "sum", ignored),
+        ("sequence_parallel_size", 1, optimizer.sequence_parallel_size, ignored),
+    ]
+    for name, expected, actual, consequence in settings:
+        if actual != expected:
+            raise ValueError(
+                f"expected {name}={expected!r}, got {actual!r}, {consequence}; remove it from DeepSpeed's configuration"
+            )

@@ -1,0 +1,13 @@
+"""docs/jobs.md shows the examples that `make test-tools` runs. `make test-deepspeed` runs its block for ZeRO."""
+
+import pytest
+
+from tests.support.pages import DOCS, ROOT, read_blocks
+
+
+@pytest.mark.parametrize("name", ["llama_factory.py", "swift_plugin.py"])
+def test_the_page_shows_the_whole_example_and_its_command(name):
+    _, docstring, code = (ROOT / "examples" / name).read_text(encoding="utf-8").split('"""')
+    blocks = [block.text.strip() for block in read_blocks(DOCS / "jobs.md", "py", "sh")]
+    assert code.strip() in blocks
+    assert docstring.splitlines()[-1] in blocks
