@@ -198,7 +198,19 @@ def format_round_memory() -> str:
     return format_table(["Pipeline and model", "State", "Peak", "Peak by `plan`"], rows)
 
 
+def format_existing_jobs(results: dict[str, Any]) -> str:
+    rows = []
+    for title, result in results.items():
+        default = next(iter(result["runs"].values()))
+        for name, run in result["runs"].items():
+            size = run["bytes_per_step"]
+            figures = f"{size / 1e6:.2f}", f"{size / default['bytes_per_step']:.3f}", f"{run['loss']:.4f}"
+            rows.append([title if run is default else "", name, *figures])
+    return format_table(["Job", "Setting", "MB per rank and step", "Relative", "Loss"], rows, text_columns=2)
+
+
 TABLES = {
+    "existing_jobs": lambda: format_existing_jobs(read_results("existing_jobs")),
     "race_screening": lambda: format_table(
         ["Contender", "Learning rate", "Steps", "Milliseconds per step", "Estimated seconds"], list_screening_rows()
     ),

@@ -1,0 +1,1 @@
+"""Traffic and loss of the recipes for existing jobs, in the real tools."""
