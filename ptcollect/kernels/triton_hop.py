@@ -4,6 +4,9 @@ It mirrors hop.c, and only `gpu.py` imports it. Each Triton program handles a ti
 padded to WIDTH. A vector operand (a `Row`) may span several tensors, so it is passed as a table (the number of tensors,
 their bounds, their addresses) and a start offset. Only a tile's start offset needs 64 bits.
 
+A tile has `length` elements from offset `first`. `index` holds their offsets within it, and `inside` masks the padding.
+These are separate arguments because Triton 3.2 has no tuples.
+
 The grid's second axis runs over consecutive packets, such as one for each peer. Each has `numel` elements, and they
 begin `stride` bytes apart.
 
@@ -11,6 +14,7 @@ The host has checked that all addresses and bounds are multiples of VECTOR eleme
 multiples changes nothing, and proves to the compiler that it may vectorize.
 """
 
+import torch
 import triton
 import triton.language as tl
 
@@ -24,6 +28,24 @@ BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.BF16, Kind.FP16))
 def _magnitude(x: tl.tensor) -> tl.tensor:
     """Return an int32 key that sorts like ``|x|``, with NaN last."""
     return x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
+
+
+# On NVIDIA, `tl.div_rn` flushes subnormals before Triton 3.6. AMD and the interpreter keep them, and have no PTX.
+DIVIDES_IN_PTX = tl.constexpr(
+    tuple(map(int, triton.__version__.split(".")[:2])) < (3, 6)
+    and torch.version.hip is None
+    and isinstance(_magnitude, triton.JITFunction)
+)
+
+
+@triton.jit
+def _divide(x: tl.tensor, y: tl.tensor) -> tl.tensor:
+    """Return the correctly rounded quotient. The operator ``/`` is approximate."""
+    if DIVIDES_IN_PTX:
+        quotient = tl.inline_asm_elementwise("div.rn.f32 $0, $1, $2;", "=r,r,r", [x, y], tl.float32, True, 1)
+    else:
+        quotient = tl.div_rn(x, y)
+    return quotient
 
 
 @triton.jit
@@ -60,10 +82,10 @@ def _quantize(value: tl.tensor, inside: tl.tensor, KIND: tl.constexpr) -> tuple[
     else:
         levels, limit = 7.0, 0x7E124923
     largest = tl.max(tl.where(inside, _magnitude(value), 0), 1, keep_dims=True)
-    scale = tl.div_rn(largest.to(tl.float32, bitcast=True), tl.full((1, 1), levels, tl.float32))
+    scale = _divide(largest.to(tl.float32, bitcast=True), tl.full((1, 1), levels, tl.float32))
     size, finite = _magnitude(scale), largest < 0x7F800000
     step = tl.where(finite & (size > 256), size, 0x7F800000).to(tl.float32, bitcast=True)
-    shifted = tl.div_rn(value, step) + 12582912.0  # the sum rounds; its low byte is the code
+    shifted = _divide(value, step) + 12582912.0  # the sum rounds; its low byte is the code
     if KIND == SQRT8:
         square = shifted - 12582912.0
         root = tl.sqrt(tl.abs(square))  # approximate, which changes no code; see codecs/sqrt8.py
@@ -90,7 +112,7 @@ def _quantize_sqrt4(value: tl.tensor, inside: tl.tensor) -> tuple[tl.tensor, tl.
     finite = needed < 0x7F800000
     has_codes = finite & (_magnitude(size) >= 0x03800000)  # 2**-120
     scale = tl.where(positive > negative, -size, size)
-    eighths = tl.where(has_codes & inside, tl.div_rn(value, scale * 0.125), 0.0)
+    eighths = tl.where(has_codes & inside, _divide(value, scale * 0.125), 0.0)
     root = tl.sqrt(tl.abs(eighths).to(tl.int32).to(tl.float32) + 0.5)  # approximate, which changes no code
     level = ((root + 3.0) * 0.25).to(tl.int32)
     codes = tl.where(eighths < 0, -level, tl.minimum(level, 7)).to(tl.int8)
@@ -110,7 +132,7 @@ def _decode(codes: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
 
 @triton.jit
 def _align_pointer(address: tl.tensor, DTYPE: tl.constexpr, VECTOR: tl.constexpr) -> tl.tensor:
-    size: tl.constexpr = VECTOR * DTYPE.primitive_bitwidth // 8
+    size: tl.constexpr = VECTOR * tl.pointer_type(DTYPE).element_ty.primitive_bitwidth // 8  # Triton 3.2 wraps DTYPE
     return tl.multiple_of((address.to(tl.int64) & -size).to(tl.pointer_type(DTYPE)), size)
 
 
@@ -121,15 +143,13 @@ def _clamp_count(count: tl.tensor, limit: tl.tensor, VECTOR: tl.constexpr) -> tl
 
 @triton.jit
 def _access(
-    table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor,
+    table: tl.tensor, first: tl.tensor, length: tl.tensor, index: tl.tensor, inside: tl.tensor, values: tl.tensor,
     BYTES: tl.constexpr, VECTOR: tl.constexpr, STORES: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
     """Load one tile of a vector that spans several tensors, or with `STORES`, write `values` to that tile.
 
     `table` holds the tensors' bounds and addresses. The tensors are accessed one at a time.
     """
-    first, length, index, inside = tile
-    first += start
     count = tl.load(table).to(tl.int32)
     leaf, beyond = count * 0, count
     while beyond - leaf > 1:
@@ -152,13 +172,13 @@ def _access(
 
 @triton.jit
 def _load_nibbles(
-    codes: tl.tensor, tile: tl.tuple, numel: tl.tensor, GROUP: tl.constexpr, VECTOR: tl.constexpr
-) -> tl.tensor:
+    codes: tl.tensor, first: tl.tensor, index: tl.tensor, inside: tl.tensor, numel: tl.tensor,
+    GROUP: tl.constexpr, VECTOR: tl.constexpr,
+) -> tl.tensor:  # fmt: skip
     """Load one tile of packed int4 codes.
 
     The first half of a group is in the low nibbles of its bytes, and the second half in the high ones.
     """
-    first, _, index, inside = tile
     origin = first // GROUP * GROUP
     index += (first - origin).to(tl.int32)
     group = index // GROUP
@@ -172,10 +192,9 @@ def _load_nibbles(
 
 @triton.jit
 def _locate_pairs(
-    codes: tl.tensor, tile: tl.tuple, BLOCK: tl.constexpr, VECTOR: tl.constexpr
+    codes: tl.tensor, first: tl.tensor, length: tl.tensor, index: tl.tensor, BLOCK: tl.constexpr, VECTOR: tl.constexpr
 ) -> tuple[tl.tensor, tl.tensor]:
     """Return the byte pointers and the mask for one tile of sqrt4 codes. Each byte holds two adjacent codes."""
-    first, length, index, _ = tile
     size: tl.constexpr = (VECTOR + 1) // 2  # bytes per access
     block, column = tl.arange(0, index.shape[0])[:, None], tl.arange(0, index.shape[1] // 2)[None, :]
     byte = block * (BLOCK // 2) + column
@@ -185,19 +204,18 @@ def _locate_pairs(
 
 @triton.jit
 def _load_values(
-    codes: tl.tensor, tile: tl.tuple, numel: tl.tensor,
+    codes: tl.tensor, first: tl.tensor, length: tl.tensor, index: tl.tensor, inside: tl.tensor, numel: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, VECTOR: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
     """Load and decode one tile from the byte pointer `codes`, without multiplying by the block scales."""
-    first, _, index, inside = tile
     if KIND >= BF16:
         values = _widen(tl.load(_align_pointer(codes + 2 * first, tl.int16, VECTOR) + index, inside, 0), KIND)
     elif KIND == SQRT4:
-        pointers, mask = _locate_pairs(codes, tile, BLOCK, VECTOR)
+        pointers, mask = _locate_pairs(codes, first, length, index, BLOCK, VECTOR)
         byte = tl.load(pointers, mask, 0).to(tl.int32)
         values = _decode(tl.interleave(byte << 28 >> 28, byte >> 4), KIND)
     elif KIND == INT4:
-        values = _decode(_load_nibbles(codes, tile, numel, GROUP, VECTOR), KIND)
+        values = _decode(_load_nibbles(codes, first, index, inside, numel, GROUP, VECTOR), KIND)
     else:
         values = _decode(tl.load(_align_pointer(codes + first, tl.int8, VECTOR) + index, inside, 0), KIND)
     return values
@@ -246,7 +264,7 @@ def sum_packets(
     done = count * 0
     while done < count:
         packet = packets + done * stride
-        values = _load_values(packet + head, (first, length, index, inside), numel, KIND, BLOCK, GROUP, VECTOR)
+        values = _load_values(packet + head, first, length, index, inside, numel, KIND, BLOCK, GROUP, VECTOR)
         if KIND >= BF16:
             scales = tl.full((ROWS, 1), 1.0, tl.float32)
         else:
@@ -279,25 +297,26 @@ def run_hop(
     length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
     index, exists = block * BLOCK + column, block * BLOCK < length
     inside = (column < BLOCK) & (index < length)
-    packet_tile = first, length, index, inside
-    tile = position * numel + first, length, index, inside
+    offset = position * numel + first  # in the vectors, which span all packets
     value = tl.zeros((ROWS, WIDTH), tl.float32)
     one = tl.full((1, 1), 1.0, tl.float32)
 
     if x is not None:
-        value = _access(x, x_start, tile, value, X_BYTES, VECTOR, False)
+        value = _access(x, offset + x_start, length, index, inside, value, X_BYTES, VECTOR, False)
     if carried is not None:
-        value += _access(carried, carried_start, tile, value, 4, VECTOR, False) * carried_scale
+        value += (
+            _access(carried, offset + carried_start, length, index, inside, value, 4, VECTOR, False) * carried_scale
+        )
     if received is not None:
         received += position * stride
-        theirs = _load_values(received + head, packet_tile, numel, KIND, BLOCK, GROUP, VECTOR)
+        theirs = _load_values(received + head, first, length, index, inside, numel, KIND, BLOCK, GROUP, VECTOR)
         if KIND >= BF16:
             theirs *= alpha * unscale
         else:
             theirs *= _load_scales(received, first_block + block, exists, KIND) * alpha
         value = theirs if x is None else value * keep + theirs
     if divisor is not None:
-        value = tl.div_rn(value, one * divisor)  # the operator is approximate
+        value = _divide(value, one * divisor)
 
     decoded = value
     if packet is not None:
@@ -310,7 +329,7 @@ def run_hop(
             scale, codes = _quantize_sqrt4(value, inside)
             tl.store(_align_pointer(packet, tl.int16, 1) + first_block + block, _narrow(scale, BF16, False), exists)
             low, high = tl.split(tl.reshape(codes, (ROWS, WIDTH // 2, 2)))
-            pointers, mask = _locate_pairs(packet + head, packet_tile, BLOCK, VECTOR)
+            pointers, mask = _locate_pairs(packet + head, first, length, index, BLOCK, VECTOR)
             tl.store(pointers, low & 15 | high << 4, mask)
             decoded = _decode(codes, KIND) * scale
         else:
@@ -322,9 +341,9 @@ def run_hop(
 
     error = (value - decoded) * unit
     if ADDS:
-        error += _access(residual, residual_start, tile, error, 4, VECTOR, False)
+        error += _access(residual, offset + residual_start, length, index, inside, error, 4, VECTOR, False)
     tl.debug_barrier()  # outputs may be the memory of inputs
     if residual is not None:
-        _access(residual, residual_start, tile, error, 4, VECTOR, True)
+        _access(residual, offset + residual_start, length, index, inside, error, 4, VECTOR, True)
     if out is not None:
-        _access(out, out_start, tile, decoded, OUT_BYTES, VECTOR, True)
+        _access(out, offset + out_start, length, index, inside, decoded, OUT_BYTES, VECTOR, True)

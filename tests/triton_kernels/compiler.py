@@ -1,20 +1,25 @@
 """Helpers that compile Triton kernel launches for a target GPU without that GPU, and inspect the binaries."""
 
 import contextlib
+import importlib.util
+import inspect
 import re
 import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import pytest
 import triton
+from triton.backends import backends
 from triton.backends.compiler import GPUTarget
-from triton.backends.nvidia.compiler import get_ptxas
+from triton.backends.nvidia import compiler as nvidia
 from triton.compiler import CompiledKernel
 
 from ptcollect.kernels import triton_hop
@@ -40,12 +45,28 @@ def compile_launches(target: str) -> Iterator[list[CompiledKernel]]:
         get_current_stream=lambda _: 0,
         get_current_target=lambda: GPUTarget(*TARGETS[target]),
     )
-    with contextlib.ExitStack() as patches:
-        patches.enter_context(mock.patch.object(type(triton.runtime.driver), "active", driver))
-        patches.enter_context(mock.patch("torch.version.hip", "7" if TARGETS[target][0] == "hip" else None))
-        for kernel in (triton_hop.run_hop, triton_hop.pack_nibbles, triton_hop.sum_packets):
-            patches.enter_context(mock.patch.object(kernel, "run", partial(compile_launch, kernel)))
+    hip = "7" if TARGETS[target][0] == "hip" else None
+    kernels = _import_kernels(hip)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(type(triton.runtime.driver), "active", property(lambda _: driver), raising=False)
+        patches.setattr("torch.version.hip", hip)
+        patches.setitem(sys.modules, triton_hop.__name__, kernels)
+        amd = backends["amd"].compiler
+        if hasattr(amd, "path_to_rocm_lld"):  # older releases need ROCm to link, but the tests read only the assembly
+            patches.setattr(amd, "hash", lambda _: f"{target}, not linked")
+            patches.setattr(amd, "make_hsaco", lambda *_: b"")
+        for kernel in (kernels.run_hop, kernels.pack_nibbles, kernels.sum_packets):
+            patches.setattr(kernel, "run", partial(compile_launch, kernel))
         yield binaries
+
+
+@cache
+def _import_kernels(hip: str | None) -> ModuleType:
+    """Import a copy of the kernels for a CUDA or ROCm build of torch. They choose their division on import."""
+    kernels = importlib.util.module_from_spec(triton_hop.__spec__)
+    with mock.patch("torch.version.hip", hip):
+        triton_hop.__spec__.loader.exec_module(kernels)
+    return kernels
 
 
 def count_accesses(binary: CompiledKernel, operation: str) -> Counter[int]:
@@ -59,11 +80,18 @@ def count_divisions(binary: CompiledKernel) -> int:
     return len(re.findall(r"\b(?:div|rem)\.", binary.asm["ptx"]))
 
 
+def _find_ptxas(arch: int) -> str:
+    if not hasattr(nvidia, "get_ptxas"):  # Triton 3.2
+        return nvidia._path_to_binary("ptxas")[0]
+    tool = nvidia.get_ptxas(arch) if inspect.signature(nvidia.get_ptxas).parameters else nvidia.get_ptxas()
+    return tool[0] if isinstance(tool, tuple) else tool.path
+
+
 def measure_registers(binary: CompiledKernel) -> tuple[int, int]:
     """Return a compiled kernel's registers per thread and its spilled bytes, as reported by Triton's bundled ptxas."""
     ptx = binary.asm["ptx"]
     architecture = re.findall(r"\.target (\w+)", ptx)[0]
-    ptxas = get_ptxas(binary.metadata.target.arch).path
+    ptxas = _find_ptxas(binary.metadata.target.arch)
     with TemporaryDirectory() as folder:
         Path(folder, "kernel.ptx").write_text(ptx)
         command = [ptxas, "-v", "--fmad=false", f"--gpu-name={architecture}", "kernel.ptx"]

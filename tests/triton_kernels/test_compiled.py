@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
+import triton
 
 import ptcollect as pc
 from ptcollect import codecs
@@ -17,6 +18,7 @@ from tests.support.hops import Case
 from tests.triton_kernels.compiler import compile_launches, count_accesses, count_divisions, measure_registers
 
 PER_THREAD = 8  # elements, with the default blocks
+needs_blackwell = pytest.mark.skipif(triton.__version__.startswith("3.2."), reason="sm_120 needs Triton 3.3")
 
 
 @pytest.fixture(autouse=True)
@@ -101,7 +103,16 @@ def test_kernel_has_division_instructions_only_if_the_divisor_is_not_one():
     assert min(count_accesses(plain, "ld") + count_accesses(plain, "st")) == 8  # bfloat16 leaves
 
 
-@pytest.mark.parametrize("target", ["sm_89", "sm_120"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt4"])
+def test_divisions_round_to_nearest_and_keep_subnormals(name):
+    codec = codecs.by_name(name)
+    with compile_launches("sm_80") as binaries:
+        hop, _ = Case(codec, 8, divisor=0.75, grain=4).build()
+        gpu.run_hop(codec.fused_format, hop, torch.empty(codec.wire_bytes(8), dtype=torch.uint8))
+    assert set(re.findall(r"\bdiv\.\S*f32", binaries[0].asm["ptx"])) == {"div.rn.f32"}
+
+
+@pytest.mark.parametrize("target", ["sm_89", pytest.param("sm_120", marks=needs_blackwell)])
 @pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int4", "bf16"])
 def test_the_kernels_for_consumer_gpus_are_vectorized_without_spills(name, target):
     codec = codecs.by_name(name)
