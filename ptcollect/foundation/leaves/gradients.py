@@ -75,10 +75,18 @@ def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | N
         if new is None or new is old:
             continue
         if old is None or old.is_sparse or new.is_sparse:
-            param.grad = wrap_like_dtensor(local(new), param)
+            param.grad = wrap_like_dtensor(_match_layout(local(new), local(param)), param)
         elif not (type(old) is type(new) is Tensor and old.is_cpu and new.is_set_to(old)):
             updates.append((param, old, local(new)))
     written = overwrite([local(old) for _, old, _ in updates], [new for _, _, new in updates])
     for (param, old, _), data in zip(updates, written, strict=True):
         if data is not old:
             param.grad = wrap_like_dtensor(data, old)
+
+
+def _match_layout(grad: Tensor, param: Tensor) -> Tensor:
+    """Return `grad` in the memory order of `param`, which autograd guarantees and fused optimizers rely on."""
+    if grad.is_sparse or param.is_sparse or grad.stride() == param.stride():
+        return grad
+    like = torch.empty_strided(param.shape, param.stride(), device="meta")  # `param` may be of a subclass
+    return torch.empty_like(like, dtype=grad.dtype, device=grad.device).copy_(grad)

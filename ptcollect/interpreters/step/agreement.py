@@ -176,6 +176,7 @@ class Proposal:
             streamed=self.streamed,
             has_buckets=self.has_buckets,
             variables=sorted(self.options.variables or ()),
+            strides={path: x.stride() for path, x in self.leaves.items() if not (x.is_sparse or x.is_contiguous())},
         )
 
 
@@ -203,10 +204,14 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
     peers = [each for each in descriptions if each.line == own.line]
     if mine.options.variables is not None:
         mine.options.variables.update(set(mine.sent) & {path for each in peers for path in each.variables})
-    devices = choose_devices(own, find_holders(peers)) if wanted else {}
-    zeros = {path: _make_zeros(shape, dtype, torch.device(devices[path])) for path, (shape, dtype) in wanted.items()}
-    found = mine.leaves | zeros
-    return {path: found[path] for path in sorted_paths(found)} if zeros else found
+    leaves = dict(mine.leaves)
+    if not wanted:
+        return leaves
+    holders = find_holders(peers)
+    devices = choose_devices(own, holders)
+    for path, (shape, dtype) in wanted.items():
+        leaves[path] = _make_zeros(shape, holders[path].strides.get(path), dtype, torch.device(devices[path]))
+    return {path: leaves[path] for path in sorted_paths(leaves)}
 
 
 async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
@@ -219,8 +224,12 @@ async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
     await agree(replace(mine, endpoint=Endpoint(axes, mine.endpoint.name), sent=paths, axes=axes), Context(axes))
 
 
-def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
+def _make_zeros(shape: list[int], strides: Sequence[int] | None, kind: str, device: torch.device) -> Tensor:
+    """Return zeros in the memory order of a peer's leaf. Fused optimizers pair elements by their place in memory."""
     sparse, _, dtype = kind.rpartition(" ")
+    if strides is not None:
+        like = torch.empty_strided(shape, strides, device="meta")
+        return torch.zeros_like(like, dtype=getattr(torch, dtype), device=device)
     return (sparse_zeros if sparse else torch.zeros)(shape, dtype=getattr(torch, dtype), device=device)
 
 

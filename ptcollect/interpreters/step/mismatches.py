@@ -47,6 +47,8 @@ class Description:
     """See `Proposal.has_buckets`."""
     variables: Sequence[str] = ()
     """See `Options.variables`."""
+    strides: dict[str, Sequence[int]] = field(default_factory=dict)
+    """The strides of the leaves that are not contiguous."""
 
 
 def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:
