@@ -50,13 +50,8 @@ def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], 
     return partial(_restore_reducer, ddp, hook)
 
 
-def disable_all_reduces(
-    layout: ModelLayout, ranks: frozenset[int], undo: ExitStack, before_join_ends: Callable[[], None]
-) -> None:
-    """Switch off the DDP modules that average over exactly `ranks`.
-
-    Their forward passes run as under ``no_sync()``. A no-op communication hook would not do: DDP would still broadcast
-    buffers and reduce its map of used parameters.
+def find_redundant_ddps(layout: ModelLayout, ranks: frozenset[int]) -> list[DistributedDataParallel]:
+    """Return the DDP modules that average over exactly `ranks`.
 
     Raises:
         PipelineError: one of them also manages parameters outside the model.
@@ -69,7 +64,18 @@ def disable_all_reduces(
         )
         if outside is not None:
             raise PipelineError(f"attach: the DDP around this model also averages {outside!r}; pass the DDP module")
-    for ddp in ddps:
+    return ddps
+
+
+def disable_all_reduces(
+    layout: ModelLayout, ranks: frozenset[int], undo: ExitStack, before_join_ends: Callable[[], None]
+) -> None:
+    """Switch off the DDP modules that `find_redundant_ddps` returns.
+
+    Their forward passes run as under ``no_sync()``. A no-op communication hook would not do: DDP would still broadcast
+    buffers and reduce its map of used parameters.
+    """
+    for ddp in find_redundant_ddps(layout, ranks):
         undo.callback(_restore_reducer, ddp)
         disconnect_ddp_reducer(ddp)  # a PipelineStage prepares the reducer itself, whatever the flags say
         _disabled[ddp] = _Pause()

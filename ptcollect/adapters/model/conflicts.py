@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ptcollect.adapters.model.deepspeed import check_deepspeed
+from ptcollect.adapters.model.deepspeed import SWITCH_TO_FSDP2, check_deepspeed
 from ptcollect.adapters.model.layout import Claim, ModelLayout, find_ddp_ranks, find_routes
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
 from ptcollect.errors import PipelineError, warn_caller
@@ -23,6 +24,10 @@ from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.step.shards import check_shards_not_averaged
 from ptcollect.stages.pipeline import Pipeline
 
+MARK_RANK_LOCAL = (
+    "Mark parameters that belong to one rank with "
+    "DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, names)"
+)
 _USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
 _WRAP_FIRST = (
     "call attach after wrapping the model, not before:\n"
@@ -75,6 +80,22 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
             return
 
 
+def warn_of_replaced_ddp(owner: str, layout: ModelLayout) -> None:
+    """Warn that a gradient pipeline is about to switch DDP off, because it cannot be DDP's communication hook."""
+    message = (
+        f"{owner}: expected one DDP wrapper, got a module inside or around DDP, so DDP is switched off. It no longer "
+        "broadcasts buffers, and its no_sync() must enclose backward and pauses the whole model. Call attach once for "
+        "each DDP wrapper instead"
+    )
+    wrapped = {id(param) for ddp in layout.ddps for param in ddp.parameters()}
+    if outside := [name for name, param in layout.unmanaged.items() if id(param) not in wrapped]:
+        message += (
+            f". Parameters outside DDP, such as {outside[0]!r}, are treated as replicas: by default, the first rank's "
+            f"values overwrite the others'. {MARK_RANK_LOCAL}"
+        )
+    warn_caller(message, RuntimeWarning)
+
+
 def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
     """Raise a PipelineError if another attachment already synchronizes the model in the way that `claim` describes."""
     for other in layout.claims:
@@ -109,10 +130,12 @@ def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, gr
     """Raise a PipelineError if `pipeline` would combine different shards of an FSDP1 model."""
     for fsdp in (wrapper for wrapper in layout.wrappers if wrapper.kind == "FullyShardedDataParallel"):
         if len(mixed := find_peers(pipeline, group) & fsdp.shards) > 1:
+            fix = SWITCH_TO_FSDP2
+            if fsdp.shards < ranks_of(dist.group.WORLD):
+                fix = f'pass the ranks that hold the same shard, as in group=mesh["replicate"], or {fix}'
             raise PipelineError(
                 f"{caller}({pipeline.as_typed}, ...): FullyShardedDataParallel gives the ranks {sorted(mixed)} "
-                "different shards, and the pipeline would mix them; pass the ranks that hold the same shard, as in "
-                'group=mesh["replicate"]'
+                f"different shards, and the pipeline would mix them; {fix}"
             )
 
 

@@ -17,9 +17,14 @@ from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
 _ENGINE_MODULE = "deepspeed.runtime.engine"
+SWITCH_TO_FSDP2 = (
+    "switch to FSDP2, with fully_shard or in the configuration of the Trainer or accelerate, and pass "
+    'weights="sqrt8" to attach or the callback (see docs/jobs.md)'
+)
 _FIXES = (
-    "under ZeRO-0, set engine.enable_backward_allreduce = False and call sync_grads before engine.step(); for ZeRO "
-    "within each node and a pipeline between nodes, see examples/deepspeed_nodes.py"
+    f"under ZeRO-1 or 2, use examples/deepspeed_zero.py, also with the Trainer. Under ZeRO-3, {SWITCH_TO_FSDP2}. "
+    "Under ZeRO-0, use DDP, or in a custom loop set engine.enable_backward_allreduce = False and call sync_grads "
+    "before engine.step(). For DiLoCo between nodes in a custom loop, see examples/deepspeed_nodes.py"
 )
 _REPEATS = "DeepSpeed averages the gradients over the same ranks at every step, so no traffic is saved"
 

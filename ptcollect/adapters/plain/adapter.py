@@ -10,7 +10,9 @@ from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.after_backward import Turn
 from ptcollect.adapters.attachment import Attachment, ListCompanions
-from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
+from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces, find_redundant_ddps
+from ptcollect.adapters.model.conflicts import warn_of_replaced_ddp
+from ptcollect.adapters.model.deepspeed import SWITCH_TO_FSDP2
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import list_groups
 from ptcollect.adapters.model.replicas import (
@@ -46,8 +48,12 @@ class PlainAttachment(Attachment):
             )
         if any(map(is_dtensor, params.values())) or any(wrapper.kind != "DDP" for wrapper in layout.wrappers):
             raise PipelineError(
-                "attach: under tensor parallelism or FSDP1, call sync_grads(pipeline, model) after backward"
+                "attach: under tensor parallelism or FSDP1, call sync_grads(pipeline, model) after backward. To "
+                f"compress FSDP1's own traffic, {SWITCH_TO_FSDP2}"
             )
+        redundant_ddps = find_redundant_ddps(layout, self._claim.ranks)
+        if redundant_ddps and len(self._claim.ranks) > 1 and not arguments.is_between_nodes:
+            warn_of_replaced_ddp(self._claim.owner, layout)
         align_replicas(pipeline, params | select_replicated_buffers(model), arguments.group, arguments.replicas)
         ddps = layout.ddps
         if arguments.is_between_nodes:

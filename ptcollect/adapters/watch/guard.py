@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import Claim, ModelLayout
 from ptcollect.adapters.model.replicas import find_groups_within_replica
+from ptcollect.adapters.watch.manual_all_reduce import ManualAllReduceCheck
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.watch.samples import Course, Sample, choose_witnesses
 from ptcollect.errors import warn_caller
@@ -52,6 +53,7 @@ class Guard(StepListener):
         self._optimizer_steps: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._reported: set[str] = set()
         self._hooks: list[Any] = []
+        self._all_reduces = ManualAllReduceCheck(claim)
         layout = ModelLayout(parameters_of(model), model)
         # Within a replica only a wrapper averages, and under FSDP2 the adapter, for the parameters that exist now.
         self._relies_on_wrappers = bool(find_groups_within_replica(layout, claim.ranks))
@@ -112,10 +114,17 @@ class Guard(StepListener):
         return [param for param in list_parameters(optimizer) if id(param) in ids]
 
     def survey(self, optimizer: Any) -> None:
-        """Count a step of `optimizer`, and periodically warn about parameters that it trains unsynchronized."""
+        """Count a step of `optimizer`, and warn about gradients that are synchronized twice or not at all."""
         steps = self._optimizer_steps[optimizer] = self._optimizer_steps.get(optimizer, 0) + 1
         if steps % _SURVEY_EVERY and _SURVEY_EVERY % steps:
             return
+        if steps <= 2 and not self._all_reduces.is_done and self._all_reduces.check_step(optimizer):
+            self.warn(
+                "all-reduced",
+                "the loop also all-reduces as many elements as the gradients have, so the pipeline adds traffic "
+                "instead of saving it. Remove the loop's all-reduce of the gradients, and its division by the world "
+                "size",
+            )
         suspects = {id(param) for param in list_parameters(optimizer) if param.grad is not None}
         suspects.difference_update(self._covered)
         if not suspects or self._reported >= {"uncovered", "ignored"}:

@@ -9,13 +9,14 @@ from typing import Any
 
 from torch import Tensor
 
+from ptcollect.adapters.model.conflicts import MARK_RANK_LOCAL
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.watch.guard import Guard
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.options import Group
-from ptcollect.foundation.torch_internals.models import collect_parameter_ids
+from ptcollect.foundation.torch_internals.models import collect_parameter_ids, is_ignored_by_ddp
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
 
 
@@ -62,14 +63,14 @@ class OutsideParameters(StepListener):
         trained.difference_update(get_compared_parameters(self._group))  # by sync_grads
         for i, group in enumerate(optimizer.param_groups):
             for j, param in enumerate(group["params"]):
-                if id(param) in trained and not _is_synchronized(param):
+                if id(param) in trained and not is_ignored_by_ddp(param) and not _is_synchronized(param):
                     name = group["param_names"][j] if "param_names" in group else f"param_groups[{i}]['params'][{j}]"
                     self._guard.warn(
                         "outside",
                         f"the optimizer trains {name} of shape {tuple(param.shape)}, which is outside the model, so "
                         "this attachment does not synchronize it. Unless it belongs to one rank or your loop averages "
-                        "it, attach to a module that holds it, such as nn.ModuleList([model, criterion]), or to each "
-                        "stage of a pipeline-parallel model",
+                        "it, also attach to the module that holds it, such as the criterion, or to each stage of a "
+                        f"pipeline-parallel model. {MARK_RANK_LOCAL}",
                     )
         optimizer_ids = set(map(id, list_parameters(optimizer)))
         self._trained = [param for param in self._trained if id(param) not in optimizer_ids]

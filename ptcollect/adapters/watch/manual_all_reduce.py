@@ -1,0 +1,42 @@
+"""`ManualAllReduceCheck`: notices a loop that still all-reduces its gradients after `attach`."""
+
+from __future__ import annotations
+
+import time
+from itertools import accumulate
+from typing import Any
+
+from ptcollect.adapters.model.layout import Claim
+from ptcollect.adapters.watch.optimizer_steps import select_held
+from ptcollect.foundation.torch_internals import count_collectives
+from ptcollect.foundation.torch_internals.flight_recorder import list_all_reduce_sizes
+
+_MIN_ELEMENTS = 16  # fewer could be losses and metrics
+
+
+class ManualAllReduceCheck:
+    """Compares the all-reduces of one early step with the size of the gradients."""
+
+    def __init__(self, claim: Claim) -> None:
+        self._claim, self.is_done = claim, len(claim.ranks) < 2
+        self._starts: dict[int, tuple[int, int]] = {}
+
+    def check_step(self, optimizer: Any) -> bool:
+        """Return whether the gradients were all-reduced since the previous step of `optimizer`."""
+        params, ranks = self._claim.parameters, self._claim.ranks
+        held = [params[name] for name in select_held(optimizer, params) if params[name].grad is not None]
+        if not held:
+            return False
+        if id(optimizer) not in self._starts:
+            self._starts[id(optimizer)] = time.time_ns(), count_collectives(ranks)
+            return False
+        self.is_done = True
+        since, collectives = self._starts[id(optimizer)]
+        # SyncBatchNorm all-reduces as many elements as it has parameters, so vectors alone prove nothing.
+        if count_collectives(ranks) == collectives or all(param.dim() < 2 for param in held):
+            return False
+        trained = [param for param in params.values() if param.requires_grad]
+        totals = [sum(param.numel() for param in each) for each in (held, trained)]
+        # Consecutive all-reduces add up to a total, whether they send one flat tensor, buckets or single gradients.
+        offsets = {0, *accumulate(list_all_reduce_sizes(ranks, since))}
+        return any(offset + total in offsets for total in totals if total >= _MIN_ELEMENTS for offset in offsets)
