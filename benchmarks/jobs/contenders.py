@@ -26,6 +26,18 @@ RECIPES = {
     "zero": {"ptcollect.integrations.transformers": "deepspeed_zero", "SyncCallback": "ZeroCallback"},
     "fsdp2": {'("sqrt8")': '("sqrt8", weights="sqrt8")'},
 }
+# On CPUs, FSDP1 can neither broadcast the initial weights nor gather a full state dict.
+FSDP1_CONFIG = """
+distributed_type: FSDP
+fsdp_config:
+  fsdp_version: 1
+  fsdp_auto_wrap_policy: TRANSFORMER_BASED_WRAP
+  fsdp_reshard_after_forward: FULL_SHARD
+  fsdp_backward_prefetch: BACKWARD_PRE
+  fsdp_cpu_ram_efficient_loading: false
+  fsdp_sync_module_states: false
+  fsdp_state_dict_type: SHARDED_STATE_DICT
+"""
 
 
 def copy_example(name: str, recipe: str) -> dict[str, str]:
@@ -70,7 +82,6 @@ def list_factory_groups() -> dict[str, dict[str, Job]]:
     _, fsdp2 = re.findall(r"```text\n(.*?)```", (ROOT / "docs" / "jobs.md").read_text("utf-8"), re.DOTALL)
     no_reshard = fsdp2.replace("reshard_after_forward: true", "reshard_after_forward: false")
     bf16 = {"bf16": True}
-    fsdp1 = {"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 1, "sync_module_states": False}}
     return {
         "LLaMA-Factory, DDP": {
             "float32": build_factory_job({}),
@@ -90,7 +101,7 @@ def list_factory_groups() -> dict[str, dict[str, Job]]:
         },
         "LLaMA-Factory, sharded": {
             "ZeRO-3": build_factory_job(configure_zero(3, stage3_gather_16bit_weights_on_model_save=True)),
-            "FSDP1": build_factory_job(bf16 | fsdp1),
+            "FSDP1": build_factory_job(bf16 | {"save_strategy": "no"}, accelerate=FSDP1_CONFIG),
             "FSDP2": build_factory_job(bf16, accelerate=fsdp2),
             "FSDP2, no resharding": build_factory_job(bf16, accelerate=no_reshard),
             "FSDP2, sqrt8": build_factory_job(bf16, "fsdp2", accelerate=fsdp2),
