@@ -5,7 +5,7 @@ Streams are ordered by events. The host never waits for them here.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
@@ -61,6 +61,20 @@ class StreamFuture(Future[tuple[Any, State]]):
         self._finished = [stream.record_event() for stream in self._streams]
         for stream in self._streams:
             _record_use(tree, state, stream)
+
+    def add_done_callback(self, fn: Callable[[Future[tuple[Any, State]]], object]) -> None:
+        """Run `fn` when the call ends, with the call's device selected.
+
+        Older releases create a CUDA context on the thread's current device when `fn` completes a future of torch.
+        """
+
+        def run_on_device(future: Future[tuple[Any, State]]) -> None:
+            with ExitStack() as stack:
+                with suppress(RuntimeError):  # the device has failed, but DDP would wait forever without `fn`
+                    stack.enter_context(select_device(self._streams[0].device))
+                fn(future)
+
+        super().add_done_callback(run_on_device if self._streams else fn)
 
     def result(self, timeout: float | None = None) -> tuple[Any, State]:
         self.exception(timeout)
