@@ -3,6 +3,7 @@
 import atexit
 import gc
 import importlib
+from contextlib import suppress
 
 _LAZY_MODULES = (
     "encodings.idna",
@@ -16,6 +17,8 @@ _LAZY_MODULES = (
 def preload_modules():
     """Import the lazily loaded modules. This must not initialize the CUDA driver, or forked ranks could not use it."""
     for name in _LAZY_MODULES:
-        importlib.import_module(name)
-    importlib.import_module("triton.runtime.cache").triton_key()  # a cached hash of Triton's whole library
+        with suppress(ModuleNotFoundError):  # older releases lack some
+            importlib.import_module(name)
+    cache, compiler = map(importlib.import_module, ("triton.runtime.cache", "triton.compiler.compiler"))
+    (cache if hasattr(cache, "triton_key") else compiler).triton_key()  # a cached hash of Triton's whole library
     atexit.register(gc.unfreeze)  # Triton reports the objects that the suite has frozen as leaks

@@ -16,7 +16,13 @@ EAGER = {"PTCOLLECT_KERNELS": "0"}
 """An `environment` without Triton, whose compiler and interpreter take most of the time of a test."""
 HAS_LEGACY_NCCL = dist.ProcessGroupNCCL is not getattr(dist, "ProcessGroupNCCL2", None)
 """The wheels of torch 2.16 have only nccl2, under both names."""
-LEGACY_NCCL = pytest.param("nccl-legacy", marks=pytest.mark.skipif(not HAS_LEGACY_NCCL, reason="not in this torch"))
+RECORDING = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "2000"} if torch.__version__ < "2.11" else {}
+"""An `environment` that switches the flight recorder on where it is off by default."""
+needs_nccl2 = pytest.mark.skipif(not hasattr(dist, "ProcessGroupNCCL2"), reason="this torch has only one NCCL backend")
+NCCL2, LAZY_NCCL = (pytest.param(name, marks=needs_nccl2) for name in ("nccl2", "nccl-lazy"))
+LEGACY_NCCL = pytest.param(
+    "nccl-legacy", marks=[needs_nccl2, pytest.mark.skipif(not HAS_LEGACY_NCCL, reason="not in this torch")]
+)
 
 
 def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=None, **arguments):
@@ -64,6 +70,10 @@ def connect(backend="nccl", *, eager=False, **options):
 @contextlib.contextmanager
 def keep_driver_unstarted():
     """Let frameworks detect GPUs on import through NVML, because initializing the CUDA driver would break forks."""
-    with mock.patch.dict(os.environ, PYTORCH_NVML_BASED_CUDA_CHECK="1"), warnings.catch_warnings():
+    with (
+        mock.patch.dict(os.environ, PYTORCH_NVML_BASED_CUDA_CHECK="1"),
+        mock.patch("torch._C._accelerator_getAccelerator", return_value=torch.device("cuda")),  # 2.6 asks the driver
+        warnings.catch_warnings(),
+    ):
         warnings.simplefilter("ignore")  # warnings of the frameworks' dependencies
         yield

@@ -5,7 +5,9 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.cuda.process_groups import EAGER, LEGACY_NCCL, connect, run_on_gpus
+from ptcollect.foundation.torch_internals.groups import get_device_backend
+from tests.cuda.process_groups import EAGER, LAZY_NCCL, LEGACY_NCCL, NCCL2, connect, run_on_gpus
+from tests.cuda.standins import findings
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import TOLERANCES, measure_error, train_new_model, train_on_cpu
 
@@ -28,11 +30,12 @@ SETUPS = {  # the backend, whether it connects eagerly, and the environment
     "desync debug": ("nccl", False, {"TORCH_NCCL_DESYNC_DEBUG": "1", "TORCH_NCCL_ENABLE_TIMING": "1"}),
     "non-blocking": ("nccl", False, {}),
 }
+MARKS = {"nccl2": NCCL2.marks, "nccl-lazy": LAZY_NCCL.marks, "nccl-legacy": LEGACY_NCCL.marks}
 
 
 def assert_mean(pipeline, group=None):
     tree = {"w": torch.full((5, 7), float(dist.get_rank()), device="cuda"), "one": torch.ones(1, device="cuda")}
-    ranks = dist.get_process_group_ranks(group)
+    ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
     for result in (pipeline(tree, group=group), pipeline.start(tree, group=group).wait()[0]):
         torch.testing.assert_close(result["w"].cpu(), torch.full((5, 7), sum(ranks) / len(ranks)))
         torch.testing.assert_close(result["one"].cpu(), torch.ones(1))
@@ -58,6 +61,9 @@ def check_setup(rank, n, setup):
         options["timeout"] = None  # torch warns of a timeout beside options
     dist.set_debug_level_from_env()
     connect(backend, eager=eager, **options)
+    if backend == "gloo":
+        with findings.capture("stray context"):  # in older releases, gloo's own threads create one
+            dist.all_reduce(torch.ones(1, device="cuda"))
 
     expected = train_on_cpu(n, 2)
     for name in ("dense", "int8"):
@@ -71,12 +77,14 @@ def check_setup(rank, n, setup):
     if rank > 0:
         assert_mean(pc.ring_reduce(), pair)
 
+    if setup.startswith("detail") and torch.__version__ < "2.7":  # torch does not shut down its own wrapped backend
+        get_device_backend(dist.group.WORLD, "cuda").wrapped_pg._shutdown()
     dist.destroy_process_group()
     counters = read_counters()
     assert counters["nccl communicators alive"] == 0
     assert (counters["nccl launches"] > 0) == (backend != "gloo")
 
 
-@pytest.mark.parametrize("setup", [LEGACY_NCCL if name == "nccl-legacy" else name for name in SETUPS])
+@pytest.mark.parametrize("setup", [pytest.param(name, marks=MARKS.get(SETUPS[name][0], ())) for name in SETUPS])
 def test_each_backend_setup_averages_correctly_and_destroys_its_communicators(setup):
     run_on_gpus(3, check_setup, backend=None, environment=EAGER | SETUPS[setup][2], setup=setup)

@@ -9,10 +9,11 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store, set_group_timeout
 from ptcollect.interpreters.runtime import draining, engine
 from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.cpp_warnings import show_cpp_warnings
-from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, connect, run_on_gpus
+from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, LAZY_NCCL, NCCL2, connect, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters
 from tests.cuda.training import (
     build_model,
@@ -121,7 +122,7 @@ def test_the_event_awaited_at_shutdown_is_recorded_after_all_nccl_launches_of_a_
 
 def check_timeout(rank, n):
     for timeout in (timedelta(seconds=700), timedelta(seconds=800)):
-        dist.group.WORLD.set_timeout(timeout)
+        set_group_timeout(dist.group.WORLD, timeout)
         pc.all_reduce()(torch.ones(1, device="cuda")).item()
         (transport,) = engine._communicator_of(dist.group.WORLD).groups.private[None]._devices.values()
         assert transport._backend.options._timeout == timeout
@@ -139,14 +140,14 @@ def check_normal_end(rank, n):
     assert read_counters()["nccl communicators alive"] == 0
 
 
-@pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", "nccl2", "nccl-lazy"])
+@pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", NCCL2, LAZY_NCCL])
 def test_destroying_the_group_on_all_ranks_neither_stalls_nor_warns(backend):
     run_on_gpus(3, check_normal_end, backend=backend)
 
 
 def check_lone_end(rank, n):
     show_cpp_warnings()
-    store = dist.group.WORLD.get_group_store()
+    store = get_store(dist.group.WORLD)
     users = read_counters()["nccl communicators alive"]  # nccl2 has connected the default group
     mean = pc.ring_reduce()(torch.full((5,), float(rank), device="cuda"))
     if rank:
@@ -157,6 +158,6 @@ def check_lone_end(rank, n):
     assert mean.tolist() == [0.5] * 5
 
 
-@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+@pytest.mark.parametrize("backend", ["nccl", NCCL2])
 def test_a_rank_that_exits_first_finishes_its_transfers_without_waiting_for_peers(backend):
     run_on_gpus(2, check_lone_end, backend=backend)

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_device_backend
 from tests.cuda.peak_memory import build_equal_layers, measure_peaks
 from tests.cuda.process_groups import run_on_gpus
 from tests.cuda.standins import findings
@@ -123,7 +124,7 @@ def check_early_abort(rank, n):
         if waits:
             torch.cuda.synchronize()
         with findings.capture("early abort") as aborts:
-            group.abort()
+            get_device_backend(group, "cuda").abort()
         assert len(aborts) == (not waits)
     torch.cuda.synchronize()
 
@@ -185,7 +186,7 @@ def check_rules_of_cuda(rank, n):
     x = torch.ones(3, device="cuda")
     with pytest.raises(RuntimeError, match="Expected all tensors to be on the same device"):
         x + torch.ones(3)
-    with pytest.raises(NotImplementedError, match="not implemented for 'Float8_e4m3fn'"):
+    with pytest.raises(RuntimeError, match="not implemented for 'Float8_e4m3fn'"):  # newer releases raise a subclass
         x.view(torch.uint8).view(torch.float8_e4m3fn).abs().cumsum(0)
     assert torch.empty(2**20, device="cuda").cpu().isnan().all()
     with findings.capture("host wait") as waits:

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.cuda.process_groups import LEGACY_NCCL, run_on_gpus
+from tests.cuda.process_groups import LAZY_NCCL, LEGACY_NCCL, run_on_gpus
 
 
 def check_metrics(rank, n):
@@ -53,7 +53,9 @@ def check_failed_batch(rank, n):
     with mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as start:
         assert pc.ring_reduce()(x).tolist() == [1] * 6
     ops = [op for call in start.call_args_list for op in call.args[0]]
-    assert sum(op.tensor.nbytes for op in ops if op.tensor.is_cuda and op.op is dist.isend) == x.nbytes
+    assert sum(op.tensor.nbytes for op in ops if op.tensor.is_cuda and op.is_send) == x.nbytes
+    if torch.__version__ >= "2.8":  # before it, isend needs a registered group
+        assert all((op.op is dist.isend) == op.is_send for op in ops)
 
     failing = mock.patch.object(dist.ProcessGroup, "recv", side_effect=MemoryError("out of memory"))
     with failing, pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
@@ -64,6 +66,6 @@ def check_failed_batch(rank, n):
     assert pc.ring_reduce()(x).tolist() == [1] * 6
 
 
-@pytest.mark.parametrize("backend", ["nccl", "nccl-lazy", LEGACY_NCCL])
+@pytest.mark.parametrize("backend", ["nccl", LAZY_NCCL, LEGACY_NCCL])
 def test_the_group_stays_usable_after_a_failed_batch_isend_irecv(backend):
     run_on_gpus(2, check_failed_batch, backend=backend)

@@ -7,9 +7,9 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.foundation.torch_internals import flight_recorder
-from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.process_groups import RECORDING, run_on_gpus
 
-LAGGING = {"STANDIN_LAG": "inf"}  # a collective stays pending until the host waits for it
+LAGGING = RECORDING | {"STANDIN_LAG": "inf"}  # a collective stays pending until the host waits for it
 
 
 def list_pending():

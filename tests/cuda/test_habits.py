@@ -1,6 +1,7 @@
 """Tests ptcollect with common GPU training features, such as GradScaler, checkpoints, autocast and side streams."""
 
 import copy
+import inspect
 
 import pytest
 import torch
@@ -233,7 +234,8 @@ def test_fsdp_offload_and_mixed_precision_match_the_float64_reference(policy, ro
 
 
 def check_other_stream(rank, n, wrapper):
-    torch.autograd.graph.set_warn_on_accumulate_grad_stream_mismatch(False)  # plain DDP warns too
+    if hasattr(torch.autograd.graph, "set_warn_on_accumulate_grad_stream_mismatch"):
+        torch.autograd.graph.set_warn_on_accumulate_grad_stream_mismatch(False)  # plain DDP warns too
     expected = train_new_model(wrapper, "int8")
     stream = torch.cuda.Stream()
     model, optimizer, handle = attach_to_new_model(wrapper, "int8")
@@ -249,11 +251,18 @@ def test_training_in_another_stream_than_attach_changes_nothing(wrapper):
     run_on_gpus(2, check_other_stream, environment=EAGER, wrapper=wrapper)
 
 
-def check_sanitizer(rank, n, wrapper):
-    from torch.cuda._sanitizer import enable_cuda_sanitizer
+def record_stream_unobserved(tensor, stream):
+    with torch._C._DisableTorchDispatch():
+        torch._C.TensorBase.record_stream(tensor, stream)
 
+
+def check_sanitizer(rank, n, wrapper):
+    from torch.cuda import _sanitizer
+
+    if "record_stream" not in inspect.getsource(_sanitizer):  # older releases mistake it for a write
+        torch.Tensor.record_stream = record_stream_unobserved
     expected = train_on_cpu(n, 3)
-    enable_cuda_sanitizer()
+    _sanitizer.enable_cuda_sanitizer()
     for name in ("dense", "int8"):
         assert measure_error(train_new_model(wrapper, name, 3), expected) < TOLERANCES[name], name
 

@@ -41,7 +41,7 @@ def check_two_gpus(rank, n, name):
     model[2].register_forward_pre_hook(lambda _, inputs: inputs[0].to(last))
     model.register_forward_hook(lambda _, inputs, output: output.to(first))
     # A group of nccl2 serves one GPU, so DDP cannot broadcast the weights of the other.
-    model = nn.parallel.DistributedDataParallel(model, init_sync=HAS_LEGACY_NCCL)
+    model = nn.parallel.DistributedDataParallel(model, **({} if HAS_LEGACY_NCCL else {"init_sync": False}))
     optimizer = build_sgd(model)
     handle = pc.attach(build_diloco(2) if name == "diloco" else name, model, optimizer)
     train(model, optimizer, range(STEPS))

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.cuda.process_groups import EAGER
+from tests.cuda.process_groups import EAGER, needs_nccl2
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import list_contexts
 from tests.cuda.test_commands import ENVIRONMENT, run_command
@@ -40,7 +40,7 @@ def run_rank(rank, n, function, places, has_local_rank, **arguments):
 
 
 def check_training(rank, n, gpu, backend, has_device_id, groups):
-    dist.init_process_group(backend, device_id=gpu if has_device_id else None)
+    dist.init_process_group(backend, device_id=torch.device("cuda", gpu) if has_device_id else None)
     for group in groups:
         assert measure_error(train_new_model("ddp", "int8", group=group), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
     assert list_contexts() == [gpu]
@@ -52,7 +52,7 @@ def check_training(rank, n, gpu, backend, has_device_id, groups):
         pytest.param([[0, 1], [0, 1]], "nccl", True, False, [None, "nodes"], id="partly used, only set_device"),
         pytest.param([[3, 2], [1, 0]], "cpu:gloo,cuda:nccl", False, True, [None, "nodes"], id="no LOCAL_RANK"),
         pytest.param([[0], [0, 1]], "nccl", True, False, [None], id="unequal, only set_device"),
-        pytest.param([[2, 3], [1]], "nccl-lazy", True, True, [None], id="unequal, other GPUs"),
+        pytest.param([[2, 3], [1]], "nccl-lazy", True, True, [None], id="unequal, other GPUs", marks=needs_nccl2),
     ],
 )
 def test_a_rank_uses_only_its_own_gpu(gpus_by_node, backend, has_local_rank, has_device_id, groups):

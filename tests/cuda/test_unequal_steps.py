@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.process_groups import RECORDING, run_on_gpus
 from tests.cuda.training import (
     assert_replicas_equal,
     build_model,
@@ -70,7 +70,7 @@ def check_postponed_round(rank, n, wrapper, group):
 
 @pytest.mark.parametrize(("n", "wrapper", "group"), [(2, "ddp", None), (4, "hsdp", None), (4, "ddp", "nodes")])
 def test_an_outer_step_is_postponed_while_a_lagging_rank_is_in_a_user_collective(n, wrapper, group):
-    run_on_gpus(n, check_postponed_round, nodes=n // 2, environment=EAGER, wrapper=wrapper, group=group)
+    run_on_gpus(n, check_postponed_round, nodes=n // 2, environment=EAGER | RECORDING, wrapper=wrapper, group=group)
 
 
 def check_equal_replicas(rank, n):
@@ -86,7 +86,7 @@ def check_equal_replicas(rank, n):
 
 
 def test_delayed_rounds_and_gossip_end_with_equal_replicas():
-    run_on_gpus(2, check_equal_replicas, environment=EAGER)
+    run_on_gpus(2, check_equal_replicas, environment=EAGER | RECORDING)
 
 
 def check_discards(rank, n, wrapper):

@@ -34,6 +34,8 @@ def run_on_device(n, function, backend="nccl", environment=None, ends=None, **ar
 
     With ``backend=None``, the function selects its GPU and creates its group. `environment` is set before CUDA starts.
     """
+    if EMULATED and not emulated_gpu.IS_SUPPORTED:
+        pytest.skip(emulated_gpu.UNSUPPORTED_REASON)
     arguments |= {"function": function, "backend": backend, "environment": environment or {}}
     try:
         return ranks.run(n, _run_rank, arguments, group=False, ends=ends, new=True)

@@ -227,11 +227,19 @@ struct Computation {
   }
 };
 
+auto copy_cuda_kernel(const auto& op) {
+  if constexpr (requires { op.getComputedKernelForDispatchKey(DispatchKey::CUDA); }) {
+    return op.getComputedKernelForDispatchKey(DispatchKey::CUDA);
+  } else {  // older releases have only the private table
+    return op.operatorDef_->op.lookup(DispatchKeySet(DispatchKey::CUDA));
+  }
+}
+
 // Takes the place of the CUDA kernel of one operator.
 class Kernel final : public c10::OperatorKernel {
  public:
   explicit Kernel(const OperatorHandle& op)
-      : cuda_kernel_(op.getComputedKernelForDispatchKey(DispatchKey::CUDA)),
+      : cuda_kernel_(copy_cuda_kernel(op)),
         name_(op.schema().name()),
         is_copy_(name_ == "aten::copy_"),
         is_foreach_(name_.starts_with("aten::_foreach_")),
@@ -310,7 +318,7 @@ class Kernel final : public c10::OperatorKernel {
     }
   }
 
-  c10::SafeKernelFunction cuda_kernel_;
+  decltype(copy_cuda_kernel(std::declval<OperatorHandle>())) cuda_kernel_;
   std::string name_;
   bool is_copy_;
   bool is_foreach_;

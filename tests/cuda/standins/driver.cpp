@@ -100,13 +100,31 @@ CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction kernel, void*
                         config->blockDimY, config->blockDimZ, 0, config->hStream, nullptr, nullptr);
 }
 
+// Virtual memory. torch 2.6 looks these up before it reports that memory has run out, but does not call them.
+
+#define UNSUPPORTED(name)               \
+  CUresult standin_##name() asm(#name); \
+  CUresult standin_##name() { return CUDA_ERROR_NOT_SUPPORTED; }
+UNSUPPORTED(cuMemAddressFree)
+UNSUPPORTED(cuMemAddressReserve)
+UNSUPPORTED(cuMemCreate)
+UNSUPPORTED(cuMemExportToShareableHandle)
+UNSUPPORTED(cuMemGetAllocationGranularity)
+UNSUPPORTED(cuMemImportFromShareableHandle)
+UNSUPPORTED(cuMemMap)
+UNSUPPORTED(cuMemRelease)
+UNSUPPORTED(cuMemSetAccess)
+UNSUPPORTED(cuMemUnmap)
+UNSUPPORTED(cuMemsetD32Async)
+UNSUPPORTED(cuStreamWriteValue32)
+
 // NVML, by which torch counts devices without starting the driver. It ignores CUDA_VISIBLE_DEVICES.
 
 int nvmlInit() { return 0; }
 int nvmlInit_v2() { return 0; }
 int nvmlDeviceGetCount_v2(int* out) { return answer(out, count_installed_devices()); }
-int nvmlDeviceGetComputeRunningProcesses() { return kLibraryNotInitialized; }
-int nvmlDeviceGetHandleByPciBusId_v2() { return kLibraryNotInitialized; }
+int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* out) { return answer(out, 0); }
+int nvmlDeviceGetHandleByPciBusId_v2(const char*, void** out) { return answer(out, kAnyHandle); }
 int nvmlDeviceGetNvLinkRemoteDeviceType() { return kLibraryNotInitialized; }
 int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return kLibraryNotInitialized; }
 int nvmlSystemGetCudaDriverVersion_v2() { return kLibraryNotInitialized; }

@@ -1,6 +1,7 @@
 // NCCL's reductions, rounded to the element type after every step.
 #pragma once
 
+#define __CUDA_BF16_TYPES_EXIST__  // older releases declare ncclBfloat16 only with it
 #include <nccl.h>
 
 #include <algorithm>

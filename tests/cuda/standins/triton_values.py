@@ -12,16 +12,19 @@ import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
+import triton
+import triton.language as tl
 from triton.runtime import interpreter
 from triton.runtime.jit import JITFunction
 
 from tests.cuda.standins.library import load_driver
 
-_compile = JITFunction._do_compile
+_compile = triton.compiler.compile
 _compile_and_launch = JITFunction.run
 _patch_language = interpreter._patch_lang
 _lock = threading.Lock()  # the interpreter patches triton.language for the whole process
@@ -61,13 +64,29 @@ class DeviceMemory:
         return pointers + np.uint64((driver.standin_map_to_host(first) - first) % 2**64)
 
 
+class SavedLanguage:
+    """A snapshot of `triton.language`, for releases whose interpreter cannot undo its patches."""
+
+    def __init__(self) -> None:
+        self.attributes = {owner: dict(vars(owner)) for owner in (tl, tl.core, tl.math, tl.tensor, tl.dtype)}
+
+    def restore(self) -> None:
+        """Undo all changes since the snapshot."""
+        for owner, saved in self.attributes.items():
+            for name, value in list(vars(owner).items()):
+                if name not in saved:
+                    delattr(owner, name)
+                elif value is not saved[name]:
+                    setattr(owner, name, saved[name])
+
+
 _memory = DeviceMemory(interpreter._interpreter)
 
 
 def install() -> None:
     """Patch Triton's launcher and interpreter."""
     JITFunction.run = _run_kernel
-    JITFunction._do_compile = _compile_in_turn
+    triton.compiler.compile = _compile_in_turn
     interpreter._interpreter = _memory
     interpreter._patch_lang = _patch_until_launch_ends
     # The interpreter would work on host copies of the arguments, but the kernels also follow pointers in tables.
@@ -76,6 +95,15 @@ def install() -> None:
     # It computes a check for each 32-bit sum and product, which takes most of its time, and then discards the result.
     builder = interpreter.interpreter_builder
     builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)
+    builder.create_inline_asm = _interpret_ptx
+
+
+def _interpret_ptx(code: str, constraints: str, operands: list[Any], *options: Any) -> Any:
+    """Compute the inline division that the kernels use on older Triton. The interpreter has no PTX."""
+    if code != "div.rn.f32 $0, $1, $2;":
+        raise NotImplementedError(f"the stand-ins cannot compute the inline PTX {code!r}")
+    quotient = interpreter.interpreter_builder.create_precise_divf(*operands)
+    return SimpleNamespace(get_result=lambda _: quotient)
 
 
 def _compile_in_turn(*args: Any, **options: Any) -> Any:
@@ -127,5 +155,8 @@ def _patch_until_launch_ends(function: Callable[..., Any]) -> Any:
     All patches are undone in reverse order after the kernel launch, because the compiler needs the original module.
     """
     _patched_modules.add(function.__module__)
+    if not hasattr(interpreter, "_LangPatchScope"):
+        _patch_scopes.append(SavedLanguage())
+        return _patch_language(function)
     _patch_scopes.append(_patch_language(function))
     return interpreter._LangPatchScope()
