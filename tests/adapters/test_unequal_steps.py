@@ -33,6 +33,7 @@ from tests.adapters.replicas import (
 from tests.adapters.skips import log, start_run, take_guarded_step, train_reference
 from tests.support.gates import hasten_notices
 from tests.support.ranks import in_turn, on_ranks
+from tests.support.releases import needs_recorder
 
 # The bad iterations of each rank, and the iterations after which rounds of 4 steps run in a loop of 12 that logs. A
 # round that is still due after the last one runs in finish().
@@ -64,11 +65,13 @@ def test_outer_step_is_postponed_while_the_lagging_rank_is_in_a_collective(rank,
         check_guarded_loop(n, when, log, layout)
 
 
+@needs_recorder
 @on_ranks(2)
 def test_outer_step_is_postponed_with_the_default_polling_interval(rank, n):
     check_guarded_loop(n, "round", log)
 
 
+@needs_recorder
 @on_ranks(3, how=("ptcollect", "after a send", "subgroup"))
 def test_outer_step_is_postponed_for_ptcollect_calls_and_other_collectives(rank, n, how):
     pair = dist.new_group([0, 1])  # rank 2 stays at the round meanwhile, and takes no further step
@@ -349,6 +352,7 @@ def test_sample_weights_include_steps_taken_while_averaging_was_postponed(rank, 
     assert_close(model, [(5 * flatten(own[0]) + 12 * flatten(own[1])) / 17])
 
 
+@needs_recorder
 @on_ranks(2)
 def test_long_postponement_of_an_outer_step_warns_once(rank, n):
     with hasten_notices(), layouts.record_warnings() as texts:

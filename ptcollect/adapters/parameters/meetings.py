@@ -88,9 +88,9 @@ class Meetings:
         if not obstacle.is_proven:
             self._warn(
                 "timing",
-                "a round is postponed, because a rank that has dropped gradients has stood still for some seconds and "
-                "may be waiting for this one. If it is only slow, the result depends on timing; to rule that out, call "
-                "optimizer.zero_grad() and optimizer.step() in place of a skip",
+                "a round is postponed, because a rank that has dropped gradients or a step has stood still for some "
+                "seconds and may be waiting for this one. If it is only slow, the result depends on timing; to rule "
+                "that out, call optimizer.zero_grad() and optimizer.step() in place of a skip",
             )
         self.postponed += 1
         if self.postponed <= max(self._pipeline.period, _LEAST_PATIENCE):

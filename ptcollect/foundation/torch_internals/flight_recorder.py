@@ -19,6 +19,7 @@ from ptcollect.foundation.torch_internals.groups import get_device_backend
 
 _DEVICE_RECORDERS = "nccl-legacy", "nccl2"  # each backend has its own (pytorch#192233)
 _RECORDERS = "gloo", *_DEVICE_RECORDERS
+_IS_ON_BY_DEFAULT = torch.__version__ >= "2.11"
 _AUTOGRAD_THREAD = "pt_autograd"  # the prefix of the threads that run backward on a device
 
 
@@ -38,6 +39,13 @@ def count_operations() -> dict[str, int]:
             backends = {get_device_backend(group, device) for device in group._device_types}
             counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)
     return counts
+
+
+def count_unrecorded_operations() -> dict[str, int]:
+    """Return `count_operations` on a release whose recorder is off by default, unless it has been switched on."""
+    if _IS_ON_BY_DEFAULT or any(_dump(name, has_entries=False).get("pg_status") for name in _RECORDERS):
+        return {}
+    return count_operations()
 
 
 def list_members(name: str) -> list[int]:

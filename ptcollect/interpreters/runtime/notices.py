@@ -6,7 +6,9 @@ A notice names the barrier that its writer has not reached, and something that t
   of a deadlock.
 * A wait that torch does not record, such as ``recv`` or a barrier of another library. Only a rank that has dropped
   gradients reports one, by its count of backward passes, after standing still for some seconds. A rank with the same
-  count takes it to be at the same point of the loop. This is the only notice that depends on timing.
+  count takes it to be at the same point of the loop. This notice depends on timing.
+* Before torch 2.11, whose recorder is off, a rank that stands still also reports its count of operations on each group.
+  A member that is one operation behind takes it to wait in that collective. This notice depends on timing too.
 """
 
 from __future__ import annotations
@@ -78,7 +80,8 @@ class Notices:
     def publish(self, barrier: int, progress: Progress) -> None:
         """Publish the operations that have blocked this rank since the last poll. A thread polls about every second."""
         activity, calls = flight_recorder.read_activity(), self._count_open_calls()
-        status = barrier, progress, activity, calls
+        unrecorded = flight_recorder.count_unrecorded_operations()
+        status = barrier, progress, activity, calls, unrecorded
         self._looks = self._looks + 1 if status == self._status else 0
         self._status = status
         if self._looks == 1:
@@ -87,6 +90,8 @@ class Notices:
                 raise_value(self._store, f"{barrier}/{name}", number)
         if self._looks == _STILL_LOOKS and progress.is_behind:
             self._store.set(f"{barrier}/passes {progress.passes}", "")
+        for name, count in unrecorded.items() if self._looks == _STILL_LOOKS else ():
+            self._store.set(f"{barrier}/{_name_group(name)} count {count}", "")
 
     def find_obstacle(self, barrier: int, progress: Progress | None) -> Obstacle | None:
         """Return an operation, such as a collective, in which a peer is waiting for this rank; None if there is none.
@@ -104,6 +109,9 @@ class Notices:
                 return Obstacle(f"a collective on the process group {name!r}")
         if progress is not None and self._store.check([f"{barrier}/passes {progress.passes}"]):
             return Obstacle("a wait outside of torch's collectives", is_proven=False)
+        for name, count in () if progress is None else flight_recorder.count_unrecorded_operations().items():
+            if self._store.check([f"{barrier}/{_name_group(name)} count {count + 1}"]):
+                return Obstacle(f"a collective on the process group {name!r}", is_proven=False)
         return None
 
     def _read(self, barrier: int, name: str) -> int:
