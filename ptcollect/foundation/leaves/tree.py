@@ -128,7 +128,10 @@ def _adopt_torch_node(kind: type) -> bool:
         children, context = node.flatten_fn(container)  # for dataclasses, the keyed variant gives another context
         if node.flatten_with_keys_fn is None:
             return children, context
-        keys = [key for key, _ in node.flatten_with_keys_fn(container)[0]]
+        try:
+            keys = [key for key, _ in node.flatten_with_keys_fn(container)[0]]
+        except NotImplementedError:  # a lazy stack, in the releases of tensordict for older torch
+            return children, context
         return children, context, [getattr(key, "name", getattr(key, "key", index)) for index, key in enumerate(keys)]
 
     with suppress(ValueError):  # another thread was first

@@ -30,9 +30,17 @@ def needs_one_graph() -> bool:
     """Return whether the compiler that traces the caller would raise at a graph break."""
     try:
         translator = _part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)()
-        return bool(translator.one_graph or _part("_dynamo.utils._get_error_on_graph_break", _INSTEAD)())
+        is_needed = bool(translator.one_graph or _part("_dynamo.utils._get_error_on_graph_break", _INSTEAD)())
     except (AttributeError, PipelineError):  # graph breaks must keep working; under fullgraph=True they raise
         return False
+    if is_needed:
+        _require_ordered_operators()
+    return is_needed
+
+
+def _require_ordered_operators() -> None:
+    if not hasattr(torch.library.Library, "_register_effectful_op"):
+        raise ONE_GRAPH.build_error()
 
 
 def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
@@ -40,8 +48,7 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
 
     The operator stays registered as long as the returned library object is alive.
     """
-    if not hasattr(torch.library.Library, "_register_effectful_op"):
-        raise ONE_GRAPH.build_error()
+    _require_ordered_operators()
     ordered = _part("_library.effects.EffectType.ORDERED", _INSTEAD)
     # Without the first tag, a tracer runs an operator whose inputs are constants, and keeps only its result.
     tags = torch.Tag.nondeterministic_seeded, torch.Tag.cudagraph_unsafe, torch.Tag.needs_exact_strides

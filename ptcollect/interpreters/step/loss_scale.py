@@ -116,7 +116,10 @@ class Unscale(Pipeline):
             leaves = [remaining.pop(path) for path in paths]
             out.update(zip(paths, map(match_strides, self._divide_group(leaves, is_donated), leaves), strict=True))
         for path, leaf in remaining.items():
-            if has_fractions(leaf):
+            if leaf.dtype in (torch.cfloat, torch.cdouble) and math.frexp(self.scale)[0] == 0.5:
+                # Older releases of torch round a complex quotient, even that by a power of two.
+                out[path] = match_strides(leaf * (1 / self.scale), leaf)
+            elif has_fractions(leaf):
                 wide = leaf.to(wide_dtype(leaf.dtype)) if has_little_range(leaf.dtype) else leaf
                 out[path] = match_strides(wide / make_divisor(self.scale, wide), leaf)
             elif not is_donated:
