@@ -30,7 +30,9 @@ from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--quick", action="store_true", help="run only the selection in tests/support/quick.py")
+    for flag, selection in (("--quick", quick.CASES), ("--oldest", quick.OLDEST)):
+        text = "run only a selection of tests/support/quick.py"
+        parser.addoption(flag, dest="selection", action="store_const", const=selection, help=text)
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
@@ -51,15 +53,15 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> scheduling.S
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("quick") and collection_path.suffix == ".py":
+    if (selection := config.getoption("selection")) and collection_path.suffix == ".py":
         name = collection_path.relative_to(Path(__file__).parent).as_posix()
-        return None if quick.needs_file(name) else True  # False would overrule --ignore
+        return None if quick.needs_file(name, selection) else True  # False would overrule --ignore
     return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
-    if config.getoption("quick"):
-        items[:] = quick.select_tests(items)
+    if selection := config.getoption("selection"):
+        items[:] = quick.select_tests(items, selection)
     items.sort(key=scheduling.find_priority)
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):

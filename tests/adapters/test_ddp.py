@@ -521,7 +521,7 @@ def test_hook_skips_parameters_that_ddp_does_not_manage(rank: int, n: int, case:
     if extra == "delayed":
         options["delay_all_reduce_named_params"] = [("branches.0.bias", model.branches[0].bias)]
         options["param_to_hook_all_reduce"] = model.branches[0].weight
-    cap = 1 if torch.__version__.startswith("2.11.") else CAP  # with "delayed", 2.11 needs whole megabytes
+    cap = 1 if torch.__version__ < "2.12" else CAP  # with "delayed", older releases need whole megabytes
     loop = copy.deepcopy(model)
     ddp = DistributedDataParallel(model, bucket_cap_mb=cap, **options, **MODES[mode])
     ddp.register_comm_hook(None, pc.as_ddp_hook(ROWS[row].pipeline, ddp if extra == "delayed" else parent))

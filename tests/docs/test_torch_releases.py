@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from packaging.requirements import Requirement
 
 from ptcollect.commands.diagnostics import agreement
 from ptcollect.foundation.torch_internals.releases import PARTLY_TESTED, TESTED
@@ -17,12 +18,16 @@ def list_releases(text):
 
 
 def test_the_limits_page_names_the_releases_that_doctor_knows():
-    entry = re.search(
-        r"^- \*\*torch\.\*\* (.*(?:\n  .*)*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE
-    )[1]
-    assert list_releases(re.split(r"\.\s", entry)[0]) == set(TESTED)
-    assert list_releases(entry) == {*TESTED, *PARTLY_TESTED}
-    assert f'"torch>={PARTLY_TESTED[0]}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (2\.[^|]*)\|([^|]*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert list_releases("".join(names for names, tests in rows if "whole suite" in tests)) == set(TESTED)
+    assert list_releases("".join(names for names, _ in rows)) == {*TESTED, *PARTLY_TESTED}
+    assert f"torch=={PARTLY_TESTED[0]}.0" in (ROOT / "requirements-oldest.txt").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("version", ["2.5.1", "2.6.0a0+ecf3bae40a.nv25.1", "2.6.0+cu124", "2.11.0a0", "2.17.0.dev1"])
+def test_installing_keeps_a_supported_torch_even_if_it_is_a_prerelease(version):
+    requirement = Requirement(re.search(r'"(torch>.*?)"', (ROOT / "pyproject.toml").read_text(encoding="utf-8"))[1])
+    assert requirement.specifier.contains(version, prereleases=True) == (version != "2.5.1")
 
 
 def test_ci_installs_the_tested_releases():

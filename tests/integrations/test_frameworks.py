@@ -108,7 +108,7 @@ def main(folder, pattern=""):
 
 def test_all_trainer_lightning_and_accelerate_checks_pass(tmp_path, pytestconfig):
     require_fork()
-    pattern = QUICK_CASES if pytestconfig.getoption("quick") else ""
+    pattern = QUICK_CASES if pytestconfig.getoption("selection") else ""
     subprocess.run([sys.executable, "-m", __name__, tmp_path, pattern], cwd=ROOT, check=True)
     if failures := (tmp_path / FAILURES).read_text():
         pytest.fail(failures, pytrace=False)

@@ -299,6 +299,8 @@ PYTHON = {
 @pytest.mark.parametrize("name", PYTHON)
 def test_python_overhead_grows_with_leaves_and_not_with_elements(name: str):
     pipeline, donate, functions, operations, whole = PYTHON[name]
+    if torch.__version__ < "2.8":  # the package does the work of isend and irecv, with two calls for each message
+        whole += 2 * 16
     # Only the package's own calls: those inside torch depend on what the process has imported and compiled before.
     assert count_calls(pipeline, 1, 64, pc.__path__[0], donate=donate)[0] <= whole
     few, many = (count_calls(pipeline, leaves, 64, donate=donate) for leaves in (50, 150))

@@ -14,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 import ptcollect as pc
 from ptcollect.topologies import Part, Turn
 from tests.support.ranks import on_ranks
+from tests.support.releases import needs_fsdp2
 
 KEY, CPU = pc.codecs.Key(3, "w", 1, 0), torch.device("cpu")
 RANKS = [torch.tensor([float(rank)]) for rank in range(4)]
@@ -113,6 +114,7 @@ def test_from_rank_local_rejects_the_state_of_another_rank():
         pc.from_rank_local({"error_feedback": {"residual": {"rank3/w": torch.zeros(1)}}}, rank=1)
 
 
+@needs_fsdp2
 @on_ranks(4)
 def test_the_fsdp_hook_averages_replicas(rank, n):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))

@@ -34,6 +34,7 @@ def _checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("Makefile", "constraints.txt", "pyproject.toml", "requirements-ci.txt", "setup.py"):
         shutil.copy(ROOT / name, name)
+    shutil.copytree(ROOT / "tests/tools", "tests/tools")
     for name in ("first", "second"):
         Path(name).write_text(PYTHON, encoding="utf-8")
         Path(name).chmod(0o755)

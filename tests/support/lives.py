@@ -2,6 +2,7 @@
 
 import torch.distributed as dist
 
+from ptcollect.foundation.torch_internals.groups import get_store
 from tests.support.ranks import GROUP_TIMEOUT
 
 
@@ -10,7 +11,7 @@ class Lives:
 
     def __init__(self):
         self.rank, self.n = dist.get_rank(), dist.get_world_size()
-        self.store, self._meetings = dist.PrefixStore("lives", dist.group.WORLD.get_group_store()), 0
+        self.store, self._meetings = dist.PrefixStore("lives", get_store(dist.group.WORLD)), 0
         self.meet()  # destroying the group early would break the ranks that are still connecting
         dist.destroy_process_group()
 
@@ -27,4 +28,4 @@ class Lives:
         self.meet()
         dist.init_process_group("gloo", store=self.store, rank=self.rank, world_size=self.n, timeout=timeout)
         self.meet()
-        assert dist.group.WORLD.get_group_store().delete_key(f"cpu//0/{self.rank}")
+        assert get_store(dist.group.WORLD).delete_key(f"cpu//0/{self.rank}")

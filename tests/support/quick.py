@@ -1,5 +1,7 @@
 """Selects the tests that ``pytest --quick`` and `make test` run in addition to the package's doctests.
 
+``pytest --oldest`` and `make test-oldest` run another selection, of the tests that depend most on torch's release.
+
 Each entry is a folder, a file or a function under tests/, and says how many cases of each function run. The longest
 entry that matches a test counts. The files were chosen for the lines of the package that they cover per second.
 """
@@ -36,6 +38,7 @@ FORMATS = {
 }
 
 ADAPTERS = {
+    "adapters/test_absent_gradients.py": 1,
     "adapters/test_attach.py": 1,
     "adapters/test_attach_events.py": 1,
     "adapters/test_attach_optimizers.py": 1,
@@ -47,6 +50,7 @@ ADAPTERS = {
     "adapters/test_ddp_callers.py": 1,
     "adapters/test_ddp_failures.py": 1,
     "adapters/test_ddp_state.py::test_the_hook_starts_from_the_state_that_it_is_given": 1,
+    "adapters/test_existing_jobs.py": 1,
     "adapters/test_explicit_state.py": 1,
     "adapters/test_fsdp_shards.py": 1,
     "adapters/test_guard_quiet.py": 1,
@@ -115,16 +119,40 @@ OTHERS = {
 
 CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS
 
+OLDEST = dict.fromkeys(LAWS.values(), 3) | {
+    "adapters/test_absent_gradients.py": 2,
+    "adapters/test_attach.py": 1,
+    "adapters/test_attach_rounds.py": 1,
+    "adapters/test_attach_torch_features.py": 1,
+    "adapters/test_ddp_callers.py": 1,
+    "adapters/test_existing_jobs.py": 1,
+    "adapters/test_like_ddp.py": 1,
+    "adapters/test_partial_residuals.py": 1,
+    "adapters/test_sync_grads.py": 1,
+    "adapters/test_sync_params.py": 1,
+    "commands/test_commands.py": 1,
+    "elastic/test_guide.py": 1,
+    "elastic/test_peers.py": 1,
+    "foundation/state/test_formats.py": 4,
+    "foundation/state/test_run_formats.py": 6,
+    "integrations/test_frameworks.py": 1,
+    "interpreters/functional/test_all_gather.py": 1,
+    "interpreters/runtime/test_private_group.py": 1,
+    "interpreters/runtime/test_transports.py": 1,
+    "package/test_older_torch.py": ALL,
+    "reducers/test_everyday_calls.py": 1,
+}
 
-def count_cases(name):
+
+def count_cases(name, selection=CASES):
     """Return how many parametrized cases of each test run, given a test's or a file's `name` under tests/."""
-    entries = [entry for entry in CASES if name == entry or name.startswith((f"{entry}/", f"{entry}::"))]
-    return CASES[max(entries, key=len)] if entries else 0
+    entries = [entry for entry in selection if name == entry or name.startswith((f"{entry}/", f"{entry}::"))]
+    return selection[max(entries, key=len)] if entries else 0
 
 
-def needs_file(name):
+def needs_file(name, selection):
     """Return whether any test of the file `name` runs. The others are not even imported."""
-    return count_cases(name) > 0 or any(entry.startswith(f"{name}::") for entry in CASES)
+    return count_cases(name, selection) > 0 or any(entry.startswith(f"{name}::") for entry in selection)
 
 
 def sample_evenly(cases, count):
@@ -133,13 +161,13 @@ def sample_evenly(cases, count):
     return [cases[(2 * part + 1) * len(cases) // (2 * count)] for part in range(count)]
 
 
-def select_tests(items):
-    """Return the subset of the collected pytest `items` that ``--quick`` runs."""
+def select_tests(items, selection):
+    """Return the subset of the collected pytest `items` that `selection` names."""
     by_function = defaultdict(list)
     for item in items:
         by_function[item.nodeid.partition("[")[0]].append(item)
     selected = []
     for name, cases in by_function.items():
-        count = count_cases(name.removeprefix("tests/")) if name.startswith("tests/") else ALL
+        count = count_cases(name.removeprefix("tests/"), selection) if name.startswith("tests/") else ALL
         selected += sample_evenly(cases, count)
     return selected

@@ -1,8 +1,10 @@
 """Lets the tests run on older releases of torch, where they skip the features that docs/limits.md excludes."""
 
+import functools
 import warnings
 
 import torch
+import torch.distributed as dist
 
 from ptcollect.foundation.torch_internals import releases
 from ptcollect.foundation.torch_internals.releases import FSDP2
@@ -23,6 +25,7 @@ EXCLUSIONS = [
 OLD_WARNINGS = {
     "Detected mismatched keys in state dict after all gather": "2.7",
     "DTensor random operators may not have complete support on cpu": "2.11",
+    "TypedStorage is deprecated": "2.11",
     "Sparse invariant checks are implicitly disabled": "2.13",  # even for an explicit check_invariants=False
 }
 
@@ -42,6 +45,25 @@ def ignore_old_warnings():
     for message, release in OLD_WARNINGS.items():
         if torch.__version__ < release:
             warnings.filterwarnings("ignore", message)
+
+
+def add_gloo_average():
+    """Give gloo the ReduceOp.AVG that FSDP2 uses. Before torch 2.9, its reduce-scatter silently sums instead."""
+    for name in ("all_reduce", "reduce_scatter_tensor") if torch.__version__ < "2.9" else ():
+        setattr(dist, name, wrap_average(getattr(dist, name)))
+
+
+def wrap_average(collective):
+    @functools.wraps(collective)
+    def reduce(*args, **options):
+        output = args[0] if args else options.get("output", options.get("tensor"))
+        if options.get("op", dist.ReduceOp.SUM) != dist.ReduceOp.AVG or not output.is_cpu:
+            return collective(*args, **options)
+        collective(*args, **options | {"op": dist.ReduceOp.SUM})
+        output.div_(dist.get_world_size(options.get("group")))
+        return None
+
+    return reduce
 
 
 def clear_sharding_caches():

@@ -13,7 +13,7 @@ from tests.support.pages import DOCS, ROOT
 
 
 def test_every_entry_of_the_quick_tests_exists():
-    for entry in quick.CASES:
+    for entry in quick.CASES | quick.OLDEST:
         name, _, function = entry.partition("::")
         path = ROOT / "tests" / name
         assert path.exists(), entry

@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.interpreters.runtime import interfaces
 from ptcollect.interpreters.runtime.addresses import resolve_address
 from ptcollect.interpreters.runtime.connections import start_dial
@@ -31,7 +32,7 @@ HOUR = timedelta(hours=1)
 
 
 def connect(rank, n, attempt="", host="127.0.0.1"):
-    store = dist.PrefixStore(f"dialing{attempt}", dist.group.WORLD.get_group_store())
+    store = dist.PrefixStore(f"dialing{attempt}", get_store(dist.group.WORLD))
     rendezvous = Rendezvous(store, rank, "abc"[:n], HOUR.total_seconds(), lambda: False)
     return connect_peers(rendezvous, Place(host), HOUR.total_seconds(), connections=4)
 

@@ -12,7 +12,7 @@ import ptcollect as pc
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.transports import choice, gloo
-from tests.support.platforms import IS_LINUX
+from tests.support.platforms import IS_LINUX, needs_torch
 from tests.support.ranks import on_ranks
 
 pytestmark = pytest.mark.skipif(not IS_LINUX, reason="only gloo's TCP transport connects lazily")
@@ -35,6 +35,7 @@ def list_connected(group, n):
     return set(range(n)) - private.host._unconnected
 
 
+@needs_torch("2.8", "lazy connections of gloo")
 @on_ranks(6)
 def test_ranks_connect_only_to_peers_that_they_exchange_messages_with(rank, n):
     with large_nccl_job() as group:

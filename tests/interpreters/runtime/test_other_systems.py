@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.interpreters.runtime import engine
 from tests.adapters import replicas
 from tests.support import emulated_systems, ranks, scripts
@@ -41,7 +42,7 @@ def fail_on_rank_1(tree):
 
 
 def check_system(rank, n, system):
-    bare = dist.ProcessGroupGloo(dist.PrefixStore("bare", dist.group.WORLD.get_group_store()), rank, n)
+    bare = dist.ProcessGroupGloo(dist.PrefixStore("bare", get_store(dist.group.WORLD)), rank, n)
     torch.optim.SGD([torch.ones(1)]).step()  # what torch imports at first use must see the real system
     emulated_systems.install(system)
 

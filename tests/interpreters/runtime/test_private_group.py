@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store, set_group_timeout
 from ptcollect.interpreters.runtime import addresses, engine, interfaces, transfers
 from tests.support.checks import RING
 from tests.support.platforms import needs_hash_store, needs_posix
@@ -22,7 +23,7 @@ from tests.support.ranks import on_ranks
 def test_a_timeout_that_was_changed_after_the_first_call_is_followed(rank, n):
     group = dist.new_group(timeout=timedelta(hours=1))
     RING(torch.ones(2), group=group)
-    group.set_timeout(timedelta(seconds=0.2))
+    set_group_timeout(group, timedelta(seconds=0.2))
     if rank == 0:
         with pytest.raises(pc.PeerLostError, match=r"200ms|0\.2 s"):
             RING(torch.ones(2), group=group)
@@ -31,7 +32,7 @@ def test_a_timeout_that_was_changed_after_the_first_call_is_followed(rank, n):
 
 @on_ranks(2, 3)
 def test_a_bare_gloo_backend_works_as_a_group_and_is_not_closed(rank, n):
-    group = dist.ProcessGroupGloo(dist.PrefixStore("bare", dist.group.WORLD.get_group_store()), rank, n)
+    group = dist.ProcessGroupGloo(dist.PrefixStore("bare", get_store(dist.group.WORLD)), rank, n)
     torch.manual_seed(0)
     model = nn.Linear(1, 1)
     for pipeline in (RING, pc.all_reduce()):

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store
 from tests.support.checks import RING, assert_group_averages, equal, new_group
 from tests.support.ranks import on_ranks, run
 
@@ -118,7 +119,7 @@ def test_a_failures_cause_reaches_peers_while_the_store_connection_is_busy(rank:
 
     def occupy() -> None:  # waiting for a key blocks the connection to the store
         with suppress(RuntimeError):
-            group.get_group_store().wait(["nobody sets it"], timedelta(seconds=3))
+            get_store(group).wait(["nobody sets it"], timedelta(seconds=3))
 
     group = new_group()
     assert_group_averages(n, group)

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.engine import describe_transport
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
@@ -136,7 +137,7 @@ def test_all_ranks_use_gloo_if_one_cannot_share_memory(obstacle):
 
 
 def connect_in_namespace(rank, n, command, moved):
-    store = dist.group.WORLD.get_group_store()
+    store = get_store(dist.group.WORLD)
     if rank in moved:  # only this thread moves, and the store's connection stays open
         assert ctypes.CDLL(None).unshare(NEW_NETWORK) == 0
         subprocess.run(f"ip link set lo up && {command}", shell=True, check=True)
@@ -163,7 +164,7 @@ def test_shared_memory_is_not_used_across_network_namespaces_or_throttled_loopba
 
 def connect_beside_another_user(rank, n):
     """Check that another user's process, which connects to rank 0 before rank 1 does, gets no shared-memory file."""
-    store, connect, children = dist.group.WORLD.get_group_store(), same_host._Handshake.connect, []
+    store, connect, children = get_store(dist.group.WORLD), same_host._Handshake.connect, []
 
     def connect_second(handshake):
         address, (reading, writing) = store.get("shared memory/address/0"), os.pipe()

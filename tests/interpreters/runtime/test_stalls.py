@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.foundation.torch_internals.groups import get_options
+from ptcollect.foundation.torch_internals.groups import get_options, get_store
 from ptcollect.interpreters.runtime import stalls, watchdog
 from ptcollect.interpreters.runtime.stalls import Status, describe_missing
 from tests.adapters.replicas import MEAN, build_diloco, build_model, build_sgd, compute_loss, train
@@ -26,7 +26,7 @@ def release_on_log(rank, seconds, expected):
 
     When rank 0 logs a warning that contains `expected`, the ranks that are blocked in `hold_back` resume.
     """
-    messages, store = [], dist.group.WORLD.get_group_store()
+    messages, store = [], get_store(dist.group.WORLD)
 
     class Handler(logging.Handler):
         def emit(self, record):
@@ -51,7 +51,7 @@ def hold_back(key="logged"):
     The key is polled, because a blocking wait would keep this rank from publishing its status through the store.
     """
     end = time.monotonic() + STORE_PATIENCE.total_seconds()
-    while not dist.group.WORLD.get_group_store().check([key]):
+    while not get_store(dist.group.WORLD).check([key]):
         assert time.monotonic() < end
         time.sleep(0.02)
 
@@ -107,7 +107,7 @@ def test_timeout_error_reports_that_the_ranks_took_unequal_numbers_of_steps(rank
         else:
             with pytest.raises(pc.PeerLostError, match=r"step 3\). This rank is at step 4.* unequal numbers of optim"):
                 train(model, optimizer, [3])
-            dist.group.WORLD.get_group_store().set("failed", "")
+            get_store(dist.group.WORLD).set("failed", "")
     assert handle.state["step"] == 3
 
 

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.runtime.transports import choice
 from ptcollect.interpreters.runtime.transports.gloo import GlooTransport
@@ -46,7 +47,7 @@ def prepare_connection(name, rank, n):
     os.environ["PTCOLLECT_SHARED_MEMORY"] = str(int(name == "shared memory"))
     everyone, key = [f"member{each}" for each in range(n)], [time.monotonic_ns()]
     dist.broadcast_object_list(key)
-    store = dist.PrefixStore(str(key), dist.group.WORLD.get_group_store())
+    store = dist.PrefixStore(str(key), get_store(dist.group.WORLD))
     peers = pc.Peers(everyone, everyone[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{key}", 60, token="sesame")
     (members,) = members_of(peers if name == "sockets" else None)
     assert members.store is not None  # `Peers` connect at the first access
