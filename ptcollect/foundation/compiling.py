@@ -67,7 +67,8 @@ def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable
         if is_compiling and recorder and recorder[0]():
             return recorder[1](*args, **kwargs)
         if not disabled:
-            disabled.append(torch.compiler.disable(function, **_DISABLE_OPTIONS))  # type: ignore[no-untyped-call]
+            wrapper = torch.compiler.disable(function, **_DISABLE_OPTIONS)  # type: ignore[no-untyped-call]
+            disabled.append(wrapper)  # in one statement, torch 2.6 would warn that it cannot trace `append`
         return disabled[0](*args, **kwargs)
 
     return call

@@ -135,6 +135,7 @@ OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "elastic/test_peers.py": 1,
     "foundation/state/test_formats.py": 4,
     "foundation/state/test_run_formats.py": 6,
+    "gpu/test_callbacks.py": 1,
     "integrations/test_frameworks.py": 1,
     "interpreters/functional/test_all_gather.py": 1,
     "interpreters/runtime/test_private_group.py": 1,

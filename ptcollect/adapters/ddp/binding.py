@@ -30,6 +30,7 @@ from ptcollect.foundation.torch_internals.models import (
     ddp_hooks,
     ddp_is_joining,
     ddp_parameters,
+    ddp_skips_unused_buckets,
     find_replicated_module,
 )
 from ptcollect.interpreters.step.arrivals import Arrivals
@@ -186,7 +187,7 @@ def treats_elements_alike(pipeline: Pipeline) -> bool:
 
 def uses_all_parameters(ddp: Any) -> bool:
     """Return whether `ddp` requires a gradient for each parameter in every pass."""
-    return not (ddp.find_unused_parameters or ddp.static_graph or getattr(ddp, "skip_all_reduce_unused_params", False))
+    return not (ddp.find_unused_parameters or ddp.static_graph or ddp_skips_unused_buckets(ddp))
 
 
 def find_callers(hook: object, params: Iterable[Tensor]) -> list[Any]:

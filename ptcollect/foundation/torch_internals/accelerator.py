@@ -29,6 +29,9 @@ accelerator: Any = torch.accelerator
 if not hasattr(accelerator, "device_index"):
     accelerator = SimpleNamespace(current_accelerator=_find_accelerator, device_index=_select_device)
 
+FUTURES_USE_CURRENT_DEVICE = torch.__version__ < "2.11"
+"""Whether completing a future of torch may create a CUDA context on the thread's current device."""
+
 
 def is_in_bad_fork() -> bool:
     """Whether this process is a fork of one that had initialized the accelerator's driver, and so cannot use it."""

@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -354,34 +353,6 @@ def defer_communicators() -> Iterator[Any]:
         world.bound_device_id = device
 
 
-def _requires_registered_groups() -> bool:
-    """Return whether ``isend`` and ``irecv`` look up the peer's global rank, as they do before torch 2.8."""
-    canonicalize: Any = getattr(dist.distributed_c10d, "_canonicalize_group_rank", None)
-    try:
-        return canonicalize is not None and canonicalize(object(), None, 0) != 0
-    except ValueError:
-        return True
-
-
-def _post_message(method: str, tensor: torch.Tensor, group: Any, tag: int, group_src: int) -> Any:
-    # batch_isend_irecv passes the peer as `group_src` to any function other than isend.
-    return getattr(group, method)([tensor], group_src, tag)
-
-
-_REQUIRES_REGISTERED_GROUPS = _requires_registered_groups()
-
-
-class PrivateP2POp(dist.P2POp):
-    """A ``P2POp`` on a group that torch has not registered, and whose global ranks it therefore cannot look up."""
-
-    def __init__(self, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> None:
-        self.op, self.tensor, self.group, self.tag = op, tensor, group, tag
-        self.peer = self.group_peer = peer
-        self.is_send = op is dist.distributed_c10d.isend
-        if _REQUIRES_REGISTERED_GROUPS:
-            self.op = partial(_post_message, "send" if self.is_send else "recv")
-
-
 def wrap_backend(backend: Any, device: torch.device) -> Any:
     """Wrap `backend` in an unregistered ProcessGroup, which batched sends and receives need to be coalesced."""
     kind: Any = dist.ProcessGroup
@@ -389,10 +360,3 @@ def wrap_backend(backend: Any, device: torch.device) -> Any:
     group.bound_device_id = getattr(backend, "bound_device_id", device)  # registering copies it to the backend
     group._register_backend(device, kind.BackendType.CUSTOM, backend)
     return group
-
-
-def close_failed_batch(group: Any, device: torch.device) -> None:
-    """Close the batch that ``batch_isend_irecv`` leaves open when it raises. It would swallow later collectives."""
-    if dist.distributed_c10d._world.pg_coalesce_state.pop(group, None) is not None:
-        with suppress(RuntimeError):  # the first error is the one to report
-            group._end_coalescing(device)

@@ -105,6 +105,11 @@ def ddp_finalizes_manually(ddp: Any) -> bool:
     return getattr(ddp, "require_manual_backward_finalization", False)
 
 
+def ddp_skips_unused_buckets(ddp: Any) -> bool:
+    """Whether `ddp` was built with ``skip_all_reduce_unused_params``, which older releases lack."""
+    return getattr(ddp, "skip_all_reduce_unused_params", False)
+
+
 def ddp_uses_python_reducer(ddp: Any) -> bool:
     """Whether `ddp` was built for compiled autograd, and so reduces each gradient in a Python hook."""
     return getattr(ddp, "_use_python_reducer", False)

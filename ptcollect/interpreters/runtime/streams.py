@@ -19,7 +19,7 @@ from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.spans import Spans
 from ptcollect.foundation.torch_internals import get_sparse_parts
-from ptcollect.foundation.torch_internals.accelerator import accelerator
+from ptcollect.foundation.torch_internals.accelerator import FUTURES_USE_CURRENT_DEVICE, accelerator
 
 
 class SideStreams(dict[device, Any]):
@@ -62,19 +62,18 @@ class StreamFuture(Future[tuple[Any, State]]):
         for stream in self._streams:
             _record_use(tree, state, stream)
 
-    def add_done_callback(self, fn: Callable[[Future[tuple[Any, State]]], object]) -> None:
-        """Run `fn` when the call ends, with the call's device selected.
+    if FUTURES_USE_CURRENT_DEVICE:
 
-        Older releases create a CUDA context on the thread's current device when `fn` completes a future of torch.
-        """
+        def add_done_callback(self, fn: Callable[[Future[tuple[Any, State]]], object]) -> None:
+            """Run `fn` when the call ends, with the call's device selected."""
 
-        def run_on_device(future: Future[tuple[Any, State]]) -> None:
-            with ExitStack() as stack:
-                with suppress(RuntimeError):  # the device has failed, but DDP would wait forever without `fn`
-                    stack.enter_context(select_device(self._streams[0].device))
-                fn(future)
+            def run_on_device(future: Future[tuple[Any, State]]) -> None:
+                with ExitStack() as stack:
+                    with suppress(RuntimeError):  # the device has failed, but DDP would wait forever without `fn`
+                        stack.enter_context(select_device(self._streams[0].device))
+                    fn(future)
 
-        super().add_done_callback(run_on_device if self._streams else fn)
+            super().add_done_callback(run_on_device if self._streams else fn)
 
     def result(self, timeout: float | None = None) -> tuple[Any, State]:
         self.exception(timeout)

@@ -121,7 +121,8 @@ def test_ranks_exit_when_the_parent_is_killed():
     code = "import os, signal, ptcollect as pc; "
     code += "pc.spmd(lambda: (os.write(1, b'%d\\n' % os.getpid()), signal.pause()), 2)()"
     with start("-c", code) as parent:
-        pids = [int(parent.stdout.readline()) for _ in range(2)]
+        lines = (line for line in parent.stdout if line.strip().isdigit())  # gloo prints in torch 2.8 to 2.10
+        pids = [int(next(lines)) for _ in range(2)]
         parent.kill()
     wait_until_gone(pids)
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d as c10d  # P2POp rejects a dist.isend that a profiler has wrapped
 
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.foundation.torch_internals.groups import PrivateP2POp
+from ptcollect.foundation.torch_internals.batches import PrivateP2POp
 from ptcollect.interpreters.runtime.threads import in_thread
 from ptcollect.interpreters.runtime.transports.backend import BackendTransport
 from ptcollect.interpreters.runtime.transports.transport import CPU, Operation, Transport, TransportError
