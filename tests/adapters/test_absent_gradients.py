@@ -58,6 +58,11 @@ def test_zeros_for_an_expanded_leaf_are_dense():
     assert filled.tolist() == [[0, 0.5, 1]] * 2
 
 
+def sync_and_step(model, params):
+    pc.sync_grads("dense", model)
+    torch.optim.SGD(params, lr=0.0).step()
+
+
 def freeze_after_backward(rank):
     torch.manual_seed(0)
     model = nn.Linear(2, 1)
@@ -69,9 +74,9 @@ def freeze_after_backward(rank):
 @on_ranks(2)
 def test_a_frozen_gradient_is_skipped_with_one_warning(rank, n):
     model = freeze_after_backward(rank)
-    with pytest.warns(RuntimeWarning, match="'bias' is frozen, so its nonzero gradient is not averaged"):
-        pc.sync_grads("dense", model)
-    pc.sync_grads("dense", model)
+    with pytest.warns(RuntimeWarning, match="'bias' was frozen, so its gradient was not averaged"):
+        sync_and_step(model, model.parameters())
+    sync_and_step(model, model.parameters())
     assert (model.weight.grad.tolist(), model.bias.grad.item()) == ([[1.5, 1.5]], rank + 1)
 
 
@@ -81,5 +86,14 @@ def test_a_frozen_gradient_of_zeros_does_not_warn_and_is_rarely_read(rank, n):
     model.zero_grad(set_to_none=False)
     with mock.patch.object(frozen_gradients, "are_zero", wraps=frozen_gradients.are_zero) as read:
         for _ in range(40):
-            pc.sync_grads("dense", model)
+            sync_and_step(model, model.parameters())
     assert read.call_count == 6
+
+
+@on_ranks(2)
+def test_a_frozen_gradient_that_is_averaged_before_its_optimizer_steps_does_not_warn(rank, n):
+    model = freeze_after_backward(rank)
+    sync_and_step(model, [model.weight])
+    model.requires_grad_(True)
+    sync_and_step([model.bias], [model.bias])
+    assert model.bias.grad.item() == 1.5

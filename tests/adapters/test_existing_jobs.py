@@ -66,6 +66,13 @@ def test_other_all_reduces_do_not_warn_and_are_examined_at_most_once(rank, n, el
     assert read.call_count == (1 if elements else 0)
 
 
+@on_ranks(2)
+def test_another_ddp_of_the_same_size_does_not_warn(rank, n):
+    twin = DistributedDataParallel(build_model())
+    model = train(build_model(), "dense", lambda _: twin(torch.ones(8)).backward())
+    assert_close(model, train(DistributedDataParallel(build_model()), None, list))
+
+
 @on_ranks(4)
 def test_an_all_reduce_within_the_node_does_not_warn(rank, n):
     expected = train(DistributedDataParallel(build_model()), None, list)

@@ -194,6 +194,10 @@ def test_calling_finalize_backward_through_a_saved_bound_method_warns_or_raises_
 @on_ranks(4, layout=("nodes", "inner module"))
 def test_manual_finalization_raises_unless_the_pipeline_is_the_ddp_comm_hook(rank, n, layout):
     ddp = build_ddp()
-    layouts.attach(layout, MEAN, ddp if layout == "nodes" else ddp.module)
+    if layout == "nodes":
+        layouts.attach(layout, MEAN, ddp)
+    else:
+        with pytest.warns(RuntimeWarning, match="DDP is switched off"):
+            pc.attach(MEAN, ddp.module)
     with pytest.raises(pc.PipelineError, match="require_manual_backward_finalization"):
         compute_loss(ddp, 0, rank).backward()

@@ -272,8 +272,7 @@ def test_frozen_parameters_are_skipped(rank: int, n: int):
     params["a"].requires_grad_(False)
     params["a"].grad = None
     raw = gradients(params)
-    with pytest.warns(RuntimeWarning, match=r"'b\.2' is frozen"):
-        state = pc.sync_grads(MOMENTUM.pipeline, params, None)
+    state = pc.sync_grads(MOMENTUM.pipeline, params, None)
     assert sorted(state["momentum"]["m"]) == ["b.10", "t"]
     assert oracle.same_bits(params["b.2"].grad, raw["b.2"])
     assert params["a"].grad is None

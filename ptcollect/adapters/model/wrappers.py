@@ -21,9 +21,14 @@ _wrappers: WeakKeyDictionary[nn.Module, None] = WeakKeyDictionary()
 _hooks: list[RemovableHandle] = []
 
 
+def list_ddps() -> list[DistributedDataParallel]:
+    """Return all DDP modules of this process, the oldest first."""
+    return [each for each in _live_wrappers() if isinstance(each, DistributedDataParallel)]
+
+
 def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:
     """Return the DDP modules that hold any of `params` and do not ignore it, the newest first."""
-    ddps = [each for each in _live_wrappers() if isinstance(each, DistributedDataParallel)]
+    ddps = list_ddps()
     ids = {id(param) for param in params} if ddps else set()
     return [ddp for ddp in reversed(ddps) if not ids.isdisjoint(map(id, ddp_parameters(ddp)))]
 

@@ -17,7 +17,7 @@ from ptcollect.adapters.model.replicas import compare_replicas
 from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.adapters.watch.dropped_state import note_step
-from ptcollect.adapters.watch.frozen_gradients import warn_of_frozen_gradients
+from ptcollect.adapters.watch.frozen_gradients import watch_frozen_gradients
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
@@ -53,7 +53,7 @@ def sync_grads(
         pipeline: the pipeline to run on the gradients, or its text for `parse`.
         module_or_params: a module, a tree of parameters, (name, parameter) pairs, or parameters or ``param_groups``
             (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out,
-            with a warning if one has a nonzero gradient.
+            with a warning if an optimizer then applies a gradient that they still have.
         state: the result of the previous call, or None before the first step; required for a stateful pipeline.
         **options: see `RunOptions`; `missing` is ``"zeros"`` unless given.
 
@@ -89,8 +89,8 @@ def sync_grads(
     state = reduce_gradients(pipeline, params, state, {**options, "probe": probe})
     drift.report(probe)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
-    if len(params) < len(layout.parameters) and pipeline.communicates:
-        warn_of_frozen_gradients(layout.parameters)
+    if pipeline.communicates:
+        watch_frozen_gradients(layout.parameters)
     return state
 
 

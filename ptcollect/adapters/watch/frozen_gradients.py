@@ -1,4 +1,4 @@
-"""A warning about gradients that `sync_grads` skips, because their parameters were frozen after backward."""
+"""A warning about gradients that `sync_grads` skips and an optimizer applies, because their parameters are frozen."""
 
 from __future__ import annotations
 
@@ -6,31 +6,50 @@ from typing import Any
 
 from torch.utils.weak import WeakIdKeyDictionary
 
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.gradients import are_zero
 from ptcollect.foundation.leaves.tree import Leaves
 
-# By a model's first parameter: the number of calls with a frozen gradient, or None after the warning.
-_calls: Any = WeakIdKeyDictionary()
+_checks: Any = WeakIdKeyDictionary()  # by a model's first parameter
 
 
-def warn_of_frozen_gradients(params: Leaves) -> None:
-    """Warn once if a frozen parameter has a nonzero gradient, which optimizers apply regardless."""
-    grads = {name: param.grad for name, param in params.items() if not param.requires_grad and param.grad is not None}
-    if not grads:
-        return
-    first = next(iter(params.values()))
-    if (calls := _calls.get(first, 0)) is None:
-        return
-    calls = _calls[first] = calls + 1
-    # zero_grad(set_to_none=False) keeps zeros for good. Reading them waits for the device, so the intervals double.
-    if calls.bit_count() > 1:
-        return
-    if (name := next((name for name, grad in grads.items() if not are_zero([grad])), None)) is not None:
-        _calls[first] = None
-        warn_caller(
-            f"sync_grads: parameter {name!r} is frozen, so its nonzero gradient is not averaged. If an optimizer "
-            "applies that gradient, the replicas drift apart. Call requires_grad_(True) before sync_grads, or set "
-            ".grad to None if the gradient is no longer needed",
-            RuntimeWarning,
-        )
+def watch_frozen_gradients(params: Leaves) -> None:
+    """Record which gradients of `params` a call has skipped, and which it has averaged."""
+    for check in list(_checks.values()):
+        for param in params.values() if check.skipped else ():
+            check.skipped.pop(id(param), None)
+    skipped = {id(param): name for name, param in params.items() if not param.requires_grad and param.grad is not None}
+    if skipped:
+        first = next(iter(params.values()))
+        if first not in _checks:
+            _checks[first] = _FrozenGradientCheck()
+        _checks[first].skipped = skipped
+
+
+class _FrozenGradientCheck(StepListener):
+    """Warns once if an optimizer steps on a skipped gradient that is not zero."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.skipped: dict[int, str] = {}
+        """The names of the parameters whose gradients were skipped, by id."""
+        self._steps = 0
+
+    def follows(self, optimizer: Any) -> bool:
+        return bool(self.skipped)
+
+    def before_step(self, optimizer: Any) -> None:
+        params = [param for param in list_parameters(optimizer) if id(param) in self.skipped]
+        self._steps += bool(params)
+        # zero_grad(set_to_none=False) keeps zeros for good. Reading them waits for the device, so the intervals double.
+        if self._steps.bit_count() > 1:
+            return
+        if (param := next((param for param in params if not are_zero([param.grad])), None)) is not None:
+            self.stop()
+            warn_caller(
+                f"sync_grads: parameter {self.skipped[id(param)]!r} was frozen, so its gradient was not averaged. The "
+                "optimizer still applies that gradient, so the replicas can drift apart. Call requires_grad_(True) "
+                "before sync_grads, or set .grad to None",
+                RuntimeWarning,
+            )

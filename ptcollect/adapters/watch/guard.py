@@ -121,9 +121,9 @@ class Guard(StepListener):
         if steps <= 2 and not self._all_reduces.is_done and self._all_reduces.check_step(optimizer):
             self.warn(
                 "all-reduced",
-                "the loop also all-reduces as many elements as the gradients have, so the pipeline adds traffic "
-                "instead of saving it. Remove the loop's all-reduce of the gradients, and its division by the world "
-                "size",
+                "the loop also all-reduces as many elements as the gradients have. If those are the gradients, the "
+                "pipeline adds traffic instead of saving it. Remove the loop's all-reduce of the gradients, and its "
+                "division by the world size",
             )
         suspects = {id(param) for param in list_parameters(optimizer) if param.grad is not None}
         suspects.difference_update(self._covered)

@@ -7,9 +7,12 @@ from itertools import accumulate
 from typing import Any
 
 from ptcollect.adapters.model.layout import Claim
+from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.adapters.model.wrappers import list_ddps
 from ptcollect.adapters.watch.optimizer_steps import select_held
-from ptcollect.foundation.torch_internals import count_collectives
+from ptcollect.foundation.torch_internals import count_collectives, exists
 from ptcollect.foundation.torch_internals.flight_recorder import list_all_reduce_sizes
+from ptcollect.foundation.torch_internals.models import ddp_has_run, ddp_hooks
 
 _MIN_ELEMENTS = 16  # fewer could be losses and metrics
 
@@ -35,8 +38,16 @@ class ManualAllReduceCheck:
         # SyncBatchNorm all-reduces as many elements as it has parameters, so vectors alone prove nothing.
         if count_collectives(ranks) == collectives or all(param.dim() < 2 for param in held):
             return False
+        if any(_runs_all_reduce(ddp, ranks) for ddp in list_ddps()):  # its model may have the same size
+            return False
         trained = [param for param in params.values() if param.requires_grad]
         totals = [sum(param.numel() for param in each) for each in (held, trained)]
         # Consecutive all-reduces add up to a total, whether they send one flat tensor, buckets or single gradients.
         offsets = {0, *accumulate(list_all_reduce_sizes(ranks, since))}
         return any(offset + total in offsets for total in totals if total >= _MIN_ELEMENTS for offset in offsets)
+
+
+def _runs_all_reduce(ddp: Any, ranks: frozenset[int]) -> bool:
+    has_pipeline = any(hasattr(hook, "find_ranks_for") for hook in ddp_hooks(ddp))
+    is_running = hasattr(ddp, "reducer") and ddp_has_run(ddp) and ddp.require_forward_param_sync
+    return is_running and not has_pipeline and exists(ddp.process_group) and ranks <= ranks_of(ddp.process_group)
