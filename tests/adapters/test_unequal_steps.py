@@ -71,7 +71,6 @@ def test_outer_step_is_postponed_with_the_default_polling_interval(rank, n):
     check_guarded_loop(n, "round", log)
 
 
-@needs_recorder
 @on_ranks(3, how=("ptcollect", "after a send", "subgroup"))
 def test_outer_step_is_postponed_for_ptcollect_calls_and_other_collectives(rank, n, how):
     pair = dist.new_group([0, 1])  # rank 2 stays at the round meanwhile, and takes no further step

@@ -25,6 +25,7 @@ EXCLUSIONS = [
 OLD_WARNINGS = {
     "Detected mismatched keys in state dict after all gather": "2.7",
     "DTensor random operators may not have complete support on cpu": "2.11",
+    "Converting a tensor with requires_grad=True to a scalar": "2.9",  # in LBFGS
     "TypedStorage is deprecated": "2.11",
     "Sparse invariant checks are implicitly disabled": "2.13",  # even for an explicit check_invariants=False
 }

@@ -61,6 +61,7 @@ class Notices:
         self._status: object = None
         self._looks = 0  # since the status has changed
         self._settled: object = None
+        self._first_counts = flight_recorder.count_operations()  # they differ by rank after sends on gloo
 
     def has_pending(self, *, includes_host: bool) -> bool:
         """Return whether the training loop has an unfinished device collective.
@@ -80,7 +81,7 @@ class Notices:
     def publish(self, barrier: int, progress: Progress) -> None:
         """Publish the operations that have blocked this rank since the last poll. A thread polls about every second."""
         activity, calls = flight_recorder.read_activity(), self._count_open_calls()
-        unrecorded = flight_recorder.count_unrecorded_operations()
+        unrecorded = self._count_unrecorded()
         status = barrier, progress, activity, calls, unrecorded
         self._looks = self._looks + 1 if status == self._status else 0
         self._status = status
@@ -109,10 +110,14 @@ class Notices:
                 return Obstacle(f"a collective on the process group {name!r}")
         if progress is not None and self._store.check([f"{barrier}/passes {progress.passes}"]):
             return Obstacle("a wait outside of torch's collectives", is_proven=False)
-        for name, count in () if progress is None else flight_recorder.count_unrecorded_operations().items():
+        for name, count in () if progress is None else self._count_unrecorded().items():
             if self._store.check([f"{barrier}/{_name_group(name)} count {count + 1}"]):
                 return Obstacle(f"a collective on the process group {name!r}", is_proven=False)
         return None
+
+    def _count_unrecorded(self) -> dict[str, int]:
+        counts = flight_recorder.count_unrecorded_operations()
+        return {name: count - self._first_counts.get(name, 0) for name, count in counts.items()}
 
     def _read(self, barrier: int, name: str) -> int:
         key = f"{barrier}/{name}"
