@@ -16,7 +16,6 @@ import ptcollect as pc
 from ptcollect.reducers import between_shards
 from tests.support import ranks
 from tests.support.nodes import launch_as
-from tests.support.platforms import needs_torch
 from tests.support.ranks import in_turn, on_ranks
 
 DENSE = pc.all_to_all_avg()
@@ -178,7 +177,6 @@ def test_sharded_replicas_get_the_global_mean_or_warn_if_unsynchronized(rank, n)
         backward(forgotten)
 
 
-@needs_torch("2.9", "replacing FSDP2's reduce-scatter or all-gather")
 @on_ranks(2)
 def test_unsupported_pipelines_and_weight_codecs_between_shards_are_rejected(rank, n):
     model = build()

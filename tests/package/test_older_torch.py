@@ -40,7 +40,7 @@ def test_a_call_inside_a_graph(rank, n, tracer):
         return mean(x)
 
     mean, x = pc.average(), torch.tensor([2.0 * rank])
-    with raises_before("2.10", Exception):  # the compiler wraps the error
+    with raises_before("2.10" if tracer == "make_fx" else "2.13", Exception):  # the compiler wraps the error
         if tracer == "make_fx":
             assert make_fx(compute_mean)(x)(x).item() == 1
         else:

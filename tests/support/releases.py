@@ -14,7 +14,7 @@ FEATURES = [each for each in vars(releases).values() if isinstance(each, release
 
 # The first release with a feature, its name, and a text in the failure of a test that uses it on an older one.
 EXCLUSIONS = [
-    *[(feature.release, feature.name, str(feature.build_error())) for feature in FEATURES],
+    *[(feature.release, feature.name, f"{feature.name} needs torch {feature.release}") for feature in FEATURES],
     # Before that release, torch's own FSDP2 fails on CPUs, and so does a test's reference.
     (FSDP2.release, FSDP2.name, "distributed/fsdp/_fully_shard/"),
     (FSDP2.release, FSDP2.name, "fully_shard() got an unexpected keyword argument"),
@@ -37,7 +37,7 @@ needs_recorder = needs_torch("2.11", "a flight recorder that is on by default")
 def find_excluded_feature(failure):
     """Return the reason to skip a test whose `failure` comes from an excluded feature, or "" for any other."""
     for release, name, text in EXCLUSIONS:
-        if torch.__version__ < release and text in failure:
+        if torch.__version__ < release and text in failure.replace("\\'", "'"):  # pytest may quote it
             return f"needs torch {release}: {name}"
     return ""
 

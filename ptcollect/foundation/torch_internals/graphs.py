@@ -9,11 +9,11 @@ import torch
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals import _part
-from ptcollect.foundation.torch_internals.releases import ONE_GRAPH
+from ptcollect.foundation.torch_internals.releases import FULL_GRAPH, MAKE_FX
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_INSTEAD = ONE_GRAPH.workaround
+_INSTEAD = FULL_GRAPH.workaround
 
 
 def run_at_trace_time(function: F) -> F:
@@ -33,14 +33,9 @@ def needs_one_graph() -> bool:
         is_needed = bool(translator.one_graph or _part("_dynamo.utils._get_error_on_graph_break", _INSTEAD)())
     except (AttributeError, PipelineError):  # graph breaks must keep working; under fullgraph=True they raise
         return False
-    if is_needed:
-        _require_ordered_operators()
+    if is_needed and torch.__version__ < "2.12.0.dev0":  # its compiler cannot pass a frozen dataclass as a constant
+        raise FULL_GRAPH.build_error()
     return is_needed
-
-
-def _require_ordered_operators() -> None:
-    if not hasattr(torch.library.Library, "_register_effectful_op"):
-        raise ONE_GRAPH.build_error()
 
 
 def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
@@ -48,7 +43,8 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
 
     The operator stays registered as long as the returned library object is alive.
     """
-    _require_ordered_operators()
+    if not hasattr(torch.library.Library, "_register_effectful_op"):
+        raise MAKE_FX.build_error()
     ordered = _part("_library.effects.EffectType.ORDERED", _INSTEAD)
     # Without the first tag, a tracer runs an operator whose inputs are constants, and keeps only its result.
     tags = torch.Tag.nondeterministic_seeded, torch.Tag.cudagraph_unsafe, torch.Tag.needs_exact_strides

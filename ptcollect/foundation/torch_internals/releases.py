@@ -28,7 +28,7 @@ def is_newer_than_tested(version: str) -> bool:
 class Feature(NamedTuple):
     """A feature that older releases cannot support.
 
-    Callers look for the torch name that it needs, because a vendor's prerelease may or may not have that name.
+    Where possible, callers look for a torch name, because a vendor's prerelease may or may not have it.
     """
 
     name: str
@@ -54,8 +54,9 @@ UNREGISTERED_GROUPS = Feature(
     "2.9",
     "pass a group from new_group, or Peers",
 )
-ONE_GRAPH = Feature(
-    "a call inside a graph",
-    "2.10",
+MAKE_FX = Feature("a call under make_fx", "2.10", "call the pipeline outside the traced function")
+FULL_GRAPH = Feature(
+    "a call under fullgraph=True",
+    "2.13",
     "call the pipeline outside the graph, as torch.compile does without fullgraph=True",
 )
