@@ -10,6 +10,7 @@ from ptcollect.adapters.model.layout import Claim
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.adapters.model.wrappers import list_ddps
 from ptcollect.adapters.watch.optimizer_steps import select_held
+from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.torch_internals import count_collectives, exists
 from ptcollect.foundation.torch_internals.flight_recorder import list_all_reduce_sizes
 from ptcollect.foundation.torch_internals.models import ddp_has_run, ddp_hooks
@@ -38,7 +39,8 @@ class ManualAllReduceCheck:
         # SyncBatchNorm all-reduces as many elements as it has parameters, so vectors alone prove nothing.
         if count_collectives(ranks) == collectives or all(param.dim() < 2 for param in held):
             return False
-        if any(_runs_all_reduce(ddp, ranks) for ddp in list_ddps()):  # its model may have the same size
+        # The all-reduce may be that of HSDP, or of a DDP whose model has the same size.
+        if any(map(is_dtensor, held)) or any(_runs_all_reduce(ddp, ranks) for ddp in list_ddps()):
             return False
         trained = [param for param in params.values() if param.requires_grad]
         totals = [sum(param.numel() for param in each) for each in (held, trained)]
