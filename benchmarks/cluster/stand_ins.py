@@ -201,7 +201,7 @@ def run_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
 
 def install_triton() -> None:
     """Replace Triton with a mock, and enable ptcollect's Triton kernels on the mock GPU."""
-    triton = mock.MagicMock(jit=TritonKernel, cdiv=lambda a, b: -(-a // b))
+    triton = mock.MagicMock(__version__="3.9.0", jit=TritonKernel, cdiv=lambda a, b: -(-a // b))
     triton.__spec__ = importlib.machinery.ModuleSpec("triton", None)
     sys.modules.update({"triton": triton, "triton.language": triton.language, "triton.runtime": triton.runtime})
     gpu.DEVICE_TYPES = (DEVICE,)
