@@ -111,7 +111,8 @@ def _draw_samples(numel: int) -> Tensor:
 
 def _build_hop(variant: gpu.Variant, samples: Tensor, device: torch.device) -> Hop:
     def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
-        pieces = samples[index].tensor_split([gpu.VECTOR if variant.vectorized else 1, 700])
+        # A row in one tensor is addressed in another way, so every other operand is left whole.
+        pieces = samples[index].tensor_split([] if index % 2 else [gpu.VECTOR if variant.vectorized else 1, 700])
         return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in pieces))
 
     hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, unit=3.0)
