@@ -13,9 +13,13 @@ IS_ACTIVE = "STANDIN_BUILD" in os.environ
 Listener = ctypes.CFUNCTYPE(None, c_char_p, c_char_p)
 """Receives the kind and the text of each finding, new context and host wait, on the thread that caused it."""
 
+Node = ctypes.CFUNCTYPE(None)
+"""An operation that a CUDA graph repeats in each replay."""
+
 _SIGNATURES = {  # the result, then the arguments
     "standin_access": (None, c_void_p, c_void_p, c_size_t, c_bool, c_char_p),
     "standin_add_dry_depth": (None, c_int),
+    "standin_add_node": (None, c_void_p, Node),
     "standin_begin": (None, c_void_p),
     "standin_count_jobs_before": (c_uint64, c_void_p),
     "standin_describe_counters": (c_char_p,),

@@ -22,7 +22,7 @@ import triton.language as tl
 from triton.runtime import interpreter
 from triton.runtime.jit import JITFunction
 
-from tests.cuda.standins.library import load_driver
+from tests.cuda.standins.library import Node, load_driver
 
 _compile = triton.compiler.compile
 _compile_and_launch = JITFunction.run
@@ -30,6 +30,7 @@ _patch_language = interpreter._patch_lang
 _lock = threading.Lock()  # the interpreter patches triton.language for the whole process
 _patch_scopes: list[Any] = []
 _patched_modules: set[str] = set()
+_nodes: list[Any] = []  # the driver holds only their addresses
 
 
 class DeviceMemory:
@@ -123,7 +124,26 @@ def _run_kernel(kernel: JITFunction, *args: Any, grid: Any, warmup: bool, **opti
             load_driver().standin_add_dry_depth(-1)
         if not warmup and (callable(grid) or grid[0] <= max_programs):
             _interpret_kernel(kernel, args, grid, options)
+            if torch.cuda.is_current_stream_capturing():
+                _add_to_graph(kernel, args, grid, options)
         return compiled
+
+
+def _add_to_graph(kernel: JITFunction, args: tuple[Any, ...], grid: Any, options: dict[str, Any]) -> None:
+    """Record a launch for the replays. As in a real graph, it keeps the addresses of tensors and not their memory."""
+    pointers = tuple(_take_address(each) if isinstance(each, torch.Tensor) else each for each in args)
+
+    def replay() -> None:
+        with _lock:
+            _interpret_kernel(kernel, pointers, grid, options)
+
+    _nodes.append(Node(replay))
+    load_driver().standin_add_node(torch.cuda.current_stream().cuda_stream, _nodes[-1])
+
+
+def _take_address(tensor: torch.Tensor) -> SimpleNamespace:
+    address = tensor.data_ptr()
+    return SimpleNamespace(dtype=tensor.dtype, data_ptr=lambda: address)
 
 
 def _interpret_kernel(kernel: JITFunction, args: tuple[Any, ...], grid: Any, options: dict[str, Any]) -> None:
