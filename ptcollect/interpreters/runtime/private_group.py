@@ -23,6 +23,7 @@ from ptcollect.interpreters.runtime.generations import enter_generation, is_supe
 from ptcollect.interpreters.runtime.notes import Note, Notes, Silence, ask_store
 from ptcollect.interpreters.runtime.process_groups import Invited, Members
 from ptcollect.interpreters.runtime.transports import choice
+from ptcollect.interpreters.runtime.transports.nccl_failures import release_cached_memory
 from ptcollect.interpreters.runtime.transports.shared_memory import SharedMemoryTransport
 from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport, close_together
 from ptcollect.interpreters.runtime.transports.transport import Transport, first_line
@@ -155,6 +156,7 @@ class PrivateGroup:
         transport = self._devices.get((device, ranks))
         self._raise_failure()
         if transport is None:
+            release_cached_memory(device)  # on this thread, whose stream may be capturing
             # Ranks have different device indices, but use their devices in the same order.
             number = sum(among == ranks for _, among in self._devices)
             store = PrefixStore(f"device{number}/{fingerprint(str(ranks)).hex()}", self.store)
