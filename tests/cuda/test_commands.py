@@ -39,6 +39,18 @@ def test_doctor_finds_the_gpus_ready(n):
     assert "ready to train" in printed
 
 
+@pytest.mark.parametrize(
+    ("has_compiler", "expected"), [(True, "fused Triton kernels"), (False, "eager PyTorch (Triton cannot start")]
+)
+def test_doctor_reports_triton_kernels_only_if_they_start(has_compiler, expected, tmp_path):
+    environment = ENVIRONMENT | {"PTCOLLECT_KERNELS": "1"}
+    if not has_compiler:
+        environment |= {"PATH": str(tmp_path), "CC": str(tmp_path / "cc"), "TRITON_CACHE_DIR": str(tmp_path)}
+    printed, _ = run_on_gpus(2, run_command, backend=None, environment=environment, words=["doctor"])[0]
+    assert expected in printed
+    assert ("Python.h" in printed) != has_compiler
+
+
 @pytest.mark.parametrize("n", [2, 4])
 def test_bench_measures_every_link_and_plan_reads_the_result(n, tmp_path):
     path = tmp_path / "measured.json"
