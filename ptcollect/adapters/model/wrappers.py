@@ -29,7 +29,7 @@ def list_ddps() -> list[DistributedDataParallel]:
 def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:
     """Return the DDP modules that hold any of `params` and do not ignore it, the newest first."""
     ddps = list_ddps()
-    ids = {id(param) for param in params} if ddps else set()
+    ids = set(map(id, params)) if ddps else set()
     return [ddp for ddp in reversed(ddps) if not ids.isdisjoint(map(id, ddp_parameters(ddp)))]
 
 

@@ -16,6 +16,9 @@ _REQUIRES_REGISTERED_GROUPS = torch.__version__ < "2.8"
 class PrivateP2POp(dist.P2POp):
     """A ``P2POp`` on a group that torch has not registered, and whose global ranks it therefore cannot look up."""
 
+    def __new__(cls, *_: Any) -> Any:
+        return object.__new__(cls)  # P2POp would check the tensor, which isend and irecv do again
+
     def __init__(self, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> None:
         self.op, self.tensor, self.group, self.tag = op, tensor, group, tag
         self.peer = self.group_peer = peer
