@@ -1,0 +1,92 @@
+"""Runs the parts of the report in order, shows the progress, and rewrites the report after each."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import torch
+
+from benchmarks.report.environment import describe_environment, run_device_tests
+from benchmarks.report.measurements import measure_rates, measure_steps
+from benchmarks.report.prediction import predict_steps
+from benchmarks.report.ranks import PartError, Ranks
+from benchmarks.report.results import Comparison, Results, format_rates, format_report, format_seconds, summarize_error
+
+
+class Report:
+    """Fills in `results`, and keeps the file `output` up to date. A part on ranks may take `timeout` seconds."""
+
+    def __init__(self, results: Results, output: Path, timeout: float) -> None:
+        self.results, self.output, self.timeout = results, output, timeout
+        self._start = time.monotonic()
+
+    def run_parts(self, tests: str | None) -> None:
+        results, device_type = self.results, self.results.comparisons[0].layout.device_type
+        with self._record_part("environment"):
+            results.environment = describe_environment(device_type)
+        for comparison in results.comparisons:
+            with contextlib.closing(Ranks(comparison.layout, self.timeout)) as ranks:
+                if comparison.layout.nodes == 1:
+                    self._predict_steps(ranks, comparison)
+                self._compare_contenders(ranks, comparison)
+        if tests:
+            with self._record_part("device tests"):
+                results.tests = run_device_tests(tests, device_type)
+        results.is_complete = True
+        self._write_file()
+
+    def _predict_steps(self, ranks: Ranks, comparison: Comparison) -> None:
+        results = self.results
+        with self._record_part("start of the ranks, and bandwidths"):
+            results.rates = self._run_on(ranks, measure_rates)
+            self._show(f"  {format_rates(results.rates)}")
+        with self._record_part("step without synchronization"):
+            results.compute = self._run_on(ranks, partial(measure_steps, results.workload, None))
+            self._show(f"  {format_seconds(results.compute.seconds)} ms")
+        if results.rates and results.compute and ranks.layout.device_type == "cuda":
+            with self._record_part("predictions"):
+                job = results.workload.count_params(), ranks.layout.ranks, median(results.compute.seconds)
+                predict = partial(predict_steps, results.contenders, *job, results.rates)
+                comparison.predictions = self._run_on(ranks, predict)
+
+    def _compare_contenders(self, ranks: Ranks, comparison: Comparison) -> None:
+        for name, contender in self.results.contenders.items():
+            with self._record_part(contender.title + (" on two nodes" if ranks.layout.nodes > 1 else "")):
+                steps = self._run_on(ranks, partial(measure_steps, self.results.workload, contender))
+                comparison.steps[name] = steps
+                self._show(f"  {format_seconds(steps.seconds)} ms, relative error {steps.check.error:.2g}")
+                if problem := steps.check.find_problem(contender.max_error):
+                    raise PartError(problem)
+
+    def _run_on(self, ranks: Ranks, part: Callable[[torch.device], Any]) -> Any:
+        answer = ranks.run(part, self.timeout)
+        for warning in answer.warnings:
+            if (note := f"Warning: {' '.join(warning.split())}") not in self.results.notes:
+                self.results.notes.append(note)
+        return answer.result
+
+    @contextlib.contextmanager
+    def _record_part(self, title: str) -> Iterator[None]:
+        """Announce a part, record its error instead of raising it, and rewrite the report."""
+        self._show(f"{title} ...")
+        try:
+            yield
+        except Exception as error:  # the other parts are still worth running
+            text = str(error) if isinstance(error, PartError) else f"{error!r}\n{traceback.format_exc()}"
+            self.results.errors[title] = text
+            self._show(f"  FAILED. {summarize_error(text)}")
+        self._write_file()
+
+    def _write_file(self) -> None:
+        self.output.write_text(format_report(self.results), "utf-8")
+
+    def _show(self, text: str) -> None:
+        minutes, seconds = divmod(int(time.monotonic() - self._start), 60)
+        print(f"[{minutes}:{seconds:02}] {text}", flush=True)  # a notebook reads a pipe

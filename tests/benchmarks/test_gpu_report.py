@@ -1,0 +1,156 @@
+"""`python -m benchmarks gpu_report` on CPUs; tests/cuda runs it on the stand-in GPUs."""
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from importlib import metadata
+from unittest import mock
+
+import pytest
+import torch.distributed as dist
+
+import ptcollect as pc
+from benchmarks import ROOT
+from benchmarks.report import requirements
+from benchmarks.report.contenders import CONTENDERS, README_CHAIN
+from benchmarks.report.environment import run_device_tests
+from benchmarks.report.measurements import Check, Rates, Steps
+from benchmarks.report.prediction import predict_steps
+from benchmarks.report.ranks import Layout, PartError, Ranks
+from benchmarks.report.results import Comparison, Results, format_summary
+from benchmarks.report.workload import Workload
+from benchmarks.sync.gpu_report import main
+from ptcollect.measure.collectives import BusRates
+from tests.support.platforms import LOOPBACK, needs_posix
+
+pytestmark = needs_posix
+
+
+def read_rows(report, title):
+    """Return the cells of the rows of a contender, in all tables."""
+    return [re.split(r" *\| *", line)[2:-1] for line in report.splitlines() if line.startswith(f"| {title} ")]
+
+
+def enlarge(grads):
+    return {name: 1.05 * grad for name, grad in grads.items()}
+
+
+def enlarge_on_one_rank(grads):
+    return {name: (1 + 1e-4 * dist.get_rank()) * grad for name, grad in grads.items()}
+
+
+def run_out_of_memory(grads):
+    if dist.get_rank() == 1:
+        raise MemoryError("planted")
+    return grads
+
+
+def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(tmp_path, monkeypatch, capsys):
+    for function in (enlarge, enlarge_on_one_rank, run_out_of_memory):
+        pipeline = pc.chain(README_CHAIN, pc.stateless(function))
+        contender = replace(CONTENDERS["readme"], title=function.__name__, pipeline=pipeline)
+        monkeypatch.setitem(CONTENDERS, function.__name__, contender)
+    output = tmp_path / "report.md"
+    names = "ddp stock_bf16 enlarge enlarge_on_one_rank run_out_of_memory readme sqrt4"
+    options = f"--device cpu --size tiny --tokens 32 --repetitions 2 --contenders {names} --output"
+    monkeypatch.setattr(sys, "argv", ["gpu_report", *options.split(), str(output)])
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
+    with mock.patch.object(type(output), "write_text", autospec=True, side_effect=type(output).write_text) as write:
+        assert main() == 1
+
+    report = output.read_text()
+    failures = dict(re.findall(r"\*\*FAILED: (.*)\.\*\* (.*)", report))
+    assert list(failures) == ["enlarge", "enlarge_on_one_rank", "run_out_of_memory"]
+    assert re.search(r"relative error of 0\.05\d?; expected less than 0\.03", failures["enlarge"])
+    assert failures["enlarge_on_one_rank"] == "The gradients differ between the ranks."
+    assert "MemoryError: planted" in report
+    assert read_rows(report, "enlarge")[1][0] == "WRONG"
+    assert read_rows(report, "torch's bf16 hook")[0][1] == "1.00"
+    checks = [read_rows(report, CONTENDERS[name].title)[1] for name in ("ddp", "stock_bf16", "readme", "sqrt4")]
+    assert [check[0] for check in checks] == ["ok"] * 4
+    assert float(checks[0][1]) < 1e-6 < float(checks[1][1]) < float(checks[2][1]) < float(checks[3][1])
+
+    drafts = [call.args[1] for call in write.call_args_list]
+    assert any("has not finished" in each and "| plain DDP" in each and "| enlarge" not in each for each in drafts)
+    assert "has not finished" not in report
+    assert re.search(r"(?s)\] plain DDP \.\.\..*\] +FAILED.*\| plain DDP", capsys.readouterr().out)
+
+
+def hang(device):
+    os.write(2, b"last words\n")
+    time.sleep(1000)
+
+
+def crash(device):
+    os._exit(7)
+
+
+@pytest.mark.parametrize(
+    ("part", "timeout", "message"), [(hang, 1, "No result within 1 s"), (crash, 100, "Rank 0: exited with code 7")]
+)
+def test_a_part_that_hangs_or_crashes_raises(part, timeout, message, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
+    with contextlib.closing(Ranks(Layout("cpu", 1), 100)) as ranks, pytest.raises(PartError, match=message):
+        ranks.run(part, timeout)
+
+
+def test_ranks_that_cannot_connect_are_not_started_again():
+    with contextlib.closing(Ranks(Layout("cpu", 2), start_timeout=0)) as ranks:
+        for message in ("No result within 0 s", "Not run, because the ranks could not connect"):
+            with pytest.raises(PartError, match=message):
+                ranks.run(str, 100)
+
+
+def test_predictions_use_the_rate_of_each_contenders_collectives():
+    def predict(**rates):
+        bus = BusRates(1, **dict.fromkeys(("all_reduce", "all_to_all", "all_gather"), 1e9) | rates)
+        contenders = {name: CONTENDERS[name] for name in ("ddp", "fp16", "readme", "sqrt8")}
+        predictions = predict_steps(contenders, 10**8, 2, 0.01, Rates(bus, 1e12), None)
+        return [each.seconds for each in predictions.values()]
+
+    assert predict() == pytest.approx([0.4, 0.2, 0.1, 0.1], abs=0.02)  # 4, 2 and 1 bytes per parameter
+    assert predict(all_to_all=0.25e9) == pytest.approx([0.4, 0.2, 0.41, 0.26], abs=0.02)
+
+
+def test_the_table_compares_time_and_memory_with_the_16_bit_hook():
+    def make_steps(seconds, peak):
+        return Steps(seconds, peak * 10**8, 50 * 10**8, Check(0.0, True, {}))
+
+    steps = {"fp16": make_steps([0.1, 0.2, 0.6], 40), "sqrt8": make_steps([0.15], 43)}
+    comparison = Comparison(Layout("cuda", 2), steps)
+    report = format_summary(Results(Workload("gpt2", 2048, "fp16", 3), CONTENDERS, [comparison]))
+    assert "124,475,904 float32 parameters" in report
+    assert read_rows(report, "torch's fp16 hook")[0] == ["200.0 (100.0 to 600.0)", "1.00", "4.00", "5.00", "0.00"]
+    assert read_rows(report, '"sqrt8"')[0] == ["150.0 (150.0 to 150.0)", "0.75", "4.30", "5.00", "0.30"]
+
+
+def test_a_missing_package_is_named_with_its_pip_command():
+    command = [sys.executable, "-S", "-m", "benchmarks", "gpu_report"]  # without site-packages
+    ended = subprocess.run(command, cwd=ROOT, env={}, capture_output=True, text=True, check=False)
+    assert ended.stderr.startswith("The report needs torch 2.6 or newer")
+    with (
+        mock.patch.object(metadata, "version", {"torch": "2.10.0", "optree": "0.9.2", "typing-extensions": "4.12"}.get),
+        pytest.raises(SystemExit, match=r"-m pip install --no-deps 'optree>=0\.14'$"),
+    ):
+        requirements.require_packages(installs=False)
+
+
+def test_the_required_releases_are_those_of_the_package():
+    (listing,) = re.findall(r"(?ms)^dependencies = \[(.*?)^\]", (ROOT / "pyproject.toml").read_text())
+    required = dict(re.findall(r'"([\w-]+)>=(\d+\.\d+)', listing))
+    assert required == {"torch": requirements.OLDEST_TORCH, **requirements.SMALL_PACKAGES}
+
+
+def test_the_device_tests_run_without_nccl_debug(tmp_path, monkeypatch):
+    monkeypatch.setenv("NCCL_DEBUG", "INFO")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "test_it.py").write_text(
+        "import os\ndef test_quiet(): assert 'NCCL_DEBUG' not in os.environ\ndef test_planted(): assert False\n"
+    )
+    with pytest.raises(PartError, match=r"(?s)pytest exited with code 1.*1 failed, 1 passed"):
+        run_device_tests(str(tmp_path), "cpu")
