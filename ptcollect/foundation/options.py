@@ -14,8 +14,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import TypedDict
 
 from ptcollect.errors import warn_caller
-from ptcollect.foundation.cuda_graphs import build_capture_error, refuse_captured_read
-from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.value import refuse_text
 
 
@@ -195,7 +193,6 @@ class Options:
             if differentiable is None:
                 warn_of_cut("weight")
         if weight is not None and getattr(weight, "ndim", None) == 0:  # such as mask.sum()
-            refuse_captured_read("weight", weight)
             weight = weight.item()
         read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
         if read.missing not in ("error", "zeros"):
@@ -226,13 +223,6 @@ def read_weight(function: Callable[[], Any]) -> Any:
     """
     if (weight := function()) is None:
         raise TypeError("weight: expected the function to return a number of samples, got None; set it before backward")
-    if is_capturing():
-        refuse_captured_read("weight", weight)
-        warn_caller(
-            "weight: the function is not called again when a CUDA graph is replayed, so every replay uses the present "
-            "weights; if they change between steps, synchronize outside the graph",
-            RuntimeWarning,
-        )
     return weight
 
 
@@ -253,7 +243,5 @@ def _check_group(group: Any) -> None:
 
 def _read_scale(scale: Any, *, calls_function: bool) -> Any:
     if isinstance(scale, torch.amp.GradScaler):
-        if calls_function and scale.is_enabled() and is_capturing():
-            raise build_capture_error("loss_scale", "the host must read the GradScaler's scale from the device")
         scale = scale.get_scale if scale.is_enabled() else 1.0
     return scale() if calls_function and callable(scale) else scale

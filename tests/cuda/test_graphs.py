@@ -38,6 +38,7 @@ def check_training(rank, n, wrapper, pipeline, captured, is_weighted):
         ("ddp", "dense", "step", True),
         ("plain", "dense", "step", True),
         ("ddp", "recipes.diloco(2)", "backward", False),
+        ("ddp", "recipes.diloco(2)", "backward", True),
         ("ddp", "sqrt8", "callable", False),
         ("plain", "recipes.diloco(2)", "compiled", False),
     ],

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, read_captured_weight
 from ptcollect.foundation.leaves.dtypes import (
     has_distinct_elements,
     has_fractions,
@@ -24,6 +25,7 @@ from ptcollect.foundation.leaves.dtypes import (
     select_floating,
     wide_dtype,
 )
+from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.layout import StageStates
@@ -42,7 +44,12 @@ def read_options(pipeline: Pipeline, options: Mapping[str, Any]) -> Options:
 
     A GradScaler's scale is read only if `pipeline` needs its value, because reading it synchronizes with the device.
     """
-    return Options.read(options, reads_scale=options.get("loss_scale") is not None and _needs_scale(pipeline))
+    reads_scale = (scale := options.get("loss_scale")) is not None and _needs_scale(pipeline)
+    if reads_scale and isinstance(scale, torch.amp.GradScaler) and scale.is_enabled() and is_capturing():
+        raise build_capture_error("loss_scale", "the host must read the GradScaler's scale from the device")
+    if "weight" in options and options["weight"] is not None and is_capturing():
+        options = {**options, "weight": read_captured_weight(options["weight"])}
+    return Options.read(options, reads_scale=reads_scale)
 
 
 def check_loss_scale(pipeline: Pipeline, scale: Any) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from torch import Tensor
 
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.events import is_capturing
+from ptcollect.foundation.options import read_weight
 
 _FIX = (
     "synchronize outside the graph, for example by capturing only the model with torch.cuda.make_graphed_callables or "
@@ -18,10 +21,22 @@ def build_capture_error(subject: str, reason: str, fix: str = _FIX) -> PipelineE
     return PipelineError(f"{subject} cannot be captured in a CUDA graph, because {reason}; {fix}")
 
 
-def refuse_captured_read(option: str, value: object) -> None:
-    """Raise if the `value` of an `option`, which the host is about to read, is on the GPU during a capture."""
-    if isinstance(value, Tensor) and value.is_cuda and is_capturing():
-        raise build_capture_error(option, "the host must read its value from the device")
+def read_captured_weight(weight: Any) -> Any:
+    """Return the value of the option ``weight`` during a capture. Every replay keeps it, so a function gets a warning.
+
+    Raises:
+        PipelineError: the value is on the GPU.
+    """
+    value = read_weight(weight) if callable(weight) else weight
+    if isinstance(value, Tensor) and value.is_cuda:
+        raise build_capture_error("weight", "the host must read its value from the device")
+    if callable(weight):
+        warn_caller(
+            "weight: the function is not called again when a CUDA graph is replayed, so every replay uses the present "
+            "weights; if they change between steps, synchronize outside the graph",
+            RuntimeWarning,
+        )
+    return value
 
 
 def is_capture_error(error: RuntimeError) -> bool:
