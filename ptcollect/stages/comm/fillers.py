@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
@@ -12,6 +13,7 @@ from torch import Tensor
 from ptcollect.codecs.padding import Padding
 from ptcollect.foundation.leaves.dtypes import flat_values
 from ptcollect.foundation.state.spans import Spans, expand_residual
+from ptcollect.foundation.torch_internals import untracked_views
 from ptcollect.stages.comm.context import Context
 
 Item = TypeVar("Item")
@@ -40,21 +42,24 @@ def add_fillers(items: Sequence[Tensor | Spans], padding: Padding) -> list[Any]:
     if padding.repeats and any(padding.gaps):
         sources = [expand_residual(item) for item, gap in zip(items, padding.gaps, strict=True) if gap]
         flat[: sum(padding.gaps)] = padding.gather_gaps(flat_values(sources))
-    fillers = flat.split_with_sizes([size for size in padding.zeros if size])
-    remaining = map(_view_as_complex, fillers) if dtype.is_complex else iter(fillers)
-    padded: list[Tensor | Spans] = []
-    for item, zeros in zip(items, padding.zeros, strict=True):
-        padded.append(item)
-        if zeros:
-            filler = next(remaining)
-            is_elsewhere = isinstance(item, Spans) and not _has_end(item)  # another rank encodes this filler
-            padded.append(Spans(filler.shape, dtype, device) if is_elsewhere else filler)
-    return padded
+    with untracked_views():
+        fillers: Sequence[Any] = flat.split_with_sizes([size for size in padding.zeros if size])
+    if dtype.is_complex:
+        fillers = list(map(_view_as_complex, fillers))
+    if Spans in map(type, items):
+        fillers = list(map(_match_spans, fillers, itertools.compress(items, padding.zeros)))
+    return list(map([*items, *fillers].__getitem__, padding.order))
 
 
 def remove_fillers(items: Sequence[Item], padding: Padding) -> list[Item]:
     """Return `items` without the padding tensors that `add_fillers` inserted."""
     return [items[index] for index in padding.indices]
+
+
+def _match_spans(filler: Tensor, item: Tensor | Spans) -> Tensor | Spans:
+    """Return `filler`, or empty `Spans` if another rank encodes the end of `item`, and with it the filler."""
+    is_elsewhere = isinstance(item, Spans) and not _has_end(item)
+    return Spans(filler.shape, filler.dtype, filler.device) if is_elsewhere else filler
 
 
 def _has_end(residual: Spans) -> bool:
