@@ -1,10 +1,12 @@
 """Tests that the DDP hook updates residuals in place, with no observable effect other than memory use."""
 
 import copy
+import gc
 
 import pytest
 import torch
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime.transfers import Transfer
@@ -107,3 +109,23 @@ def test_a_failure_in_the_last_bucket_leaves_all_residuals_unchanged(rank, n):
         with pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
             trainer.step()
     oracle.same_state(trainer.hook.state, trainer.state, "state")
+
+
+@on_ranks(2)
+def test_the_hook_keeps_no_bucket_that_ddp_has_released(rank, n):
+    ddp = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(9, 11), nn.Linear(11, 1)), bucket_cap_mb=1e-4)
+    hook, storages = pc.as_ddp_hook("sqrt8", ddp), []
+
+    def record_bucket(state, bucket):
+        storages.append(StorageWeakRef(bucket.buffer().untyped_storage()))
+        return hook(state, bucket)
+
+    ddp.register_comm_hook(None, record_bucket)
+    for step in range(3):  # DDP rebuilds its buckets in the second
+        ddp(batch(step, rank, 4, 9)).sum().backward()
+    gc.collect()
+    assert storages[0].expired()
+    assert not storages[-1].expired()
+    del ddp
+    gc.collect()
+    assert storages[-1].expired()
