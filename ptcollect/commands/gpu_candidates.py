@@ -25,7 +25,7 @@ from ptcollect.commands.steps_to_loss import steps_to_loss
 from ptcollect.foundation.value import whole_number
 from ptcollect.interpreters.planning import gpu_step
 from ptcollect.interpreters.planning.cluster import Cluster
-from ptcollect.interpreters.planning.fsdp_load import ShardedModel
+from ptcollect.interpreters.planning.fsdp_load import HSDP_HOST_SECONDS, ShardedModel
 from ptcollect.interpreters.planning.gpu_load import Load, count_load
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 from ptcollect.interpreters.planning.memory import count_bytes
@@ -181,6 +181,10 @@ class _Job:
         ]
         if self.is_hsdp and not (is_plain_mean(pipeline) or can_send_by_unit(pipeline)):
             loads = [replace(load, starts_early=False) for load in loads]
+        if self.is_hsdp:
+            units_seconds = (gpu_step.estimate_layers(self.step.params) + 1) * HSDP_HOST_SECONDS
+            for load in loads:  # a plain mean is left to FSDP2's own all-reduce
+                load.host_seconds = 0.0 if is_plain_mean(pipeline) else load.host_seconds + units_seconds
         times = [self._predict_times(load) for load in loads]
         stages = {stage: sum(each[stage] for each in times) / len(cycle) for stage in times[0]}
         numel = sum(leaf.numel() for leaf in tree.values())

@@ -93,10 +93,10 @@ def test_transfer_time_on_more_than_two_nodes_follows_the_ring_formula(run):
     assert rows[STOCK]["stages"]["transfer"] == close(2 * 15 / 16 * 0.192)
 
 
-def test_on_fast_links_the_host_takes_a_millisecond_for_each_collective(run):
+def test_on_fast_links_the_host_takes_a_fixed_time_for_each_collective_and_leaf(run):
     rows, _ = run(*NODES, "--params", "900k", "--bandwidth", "1e15", "--pipelines", "sqrt8")
-    # One bucket takes two collectives in each level. The consistency check has three rounds of 0.1 ms.
-    assert rows["sqrt8"]["stages"]["host"] == close(4e-3 + 3e-4)
+    # The only leaf takes two collectives in each level. The consistency check has three rounds of 0.1 ms.
+    assert rows["sqrt8"]["stages"]["host"] == close(4 * 400e-6 + 45e-6 + 3e-4)
 
 
 def test_with_bfloat16_parameters_the_baseline_is_plain_ddp(run):

@@ -10,7 +10,9 @@ from ptcollect.interpreters.planning.gpu_load import Load
 from ptcollect.interpreters.planning.gpu_step import estimate_embedding_share, estimate_layers
 from ptcollect.interpreters.planning.link import TwoLevel
 
-_HOST_SECONDS = 2.5e-3  # for a call on one unit, with its launches; from ``python -m benchmarks predicted_steps``
+# Both are fitted to ``python -m benchmarks host_time``.
+_HOST_SECONDS = 0.9e-3  # for a call on one unit, with its launches
+HSDP_HOST_SECONDS = 2e-3  # for taking one unit's sharded gradients and returning them, beside the pipeline's call
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import optree
 import torch
 from torch import Tensor
 
@@ -20,13 +21,12 @@ from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.reducers.by_collectives import can_sum_natively
 from ptcollect.reducers.factory import Reducer
-from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
-from ptcollect.stages.comm.requests import AllReduce, Request
+from ptcollect.stages.comm.requests import AllReduce
 from ptcollect.stages.pipeline import Pipeline
 
-_COLLECTIVE_HOST_SECONDS = 1e-3
-"""With its share of the adapter's hooks and the kernels' launches; from ``python -m benchmarks predicted_steps``."""
+_LEAF_HOST_SECONDS = 45e-6
+"""With its share of the adapter's hooks and of a call's fixed work; fitted to ``python -m benchmarks host_time``."""
 
 
 @dataclass
@@ -60,7 +60,8 @@ def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, li
     rank = _CountingRank(cluster, link, Load(_can_start_early(pipeline)))
     with torch.no_grad(), ShapeCache():
         rank.run(pipeline, tree, state, check)
-    rank.load.host_seconds, rank.load.traffic = rank.host_seconds, rank.traffic
+    rank.load.host_seconds = rank.host_seconds + len(optree.tree_leaves(tree)) * _LEAF_HOST_SECONDS
+    rank.load.traffic = rank.traffic
     return rank.load
 
 
@@ -92,11 +93,6 @@ class _CountingRank(OneRank):
             elif comm.residual is not None and comm.codec.fused_format is not None:
                 self.load.fused_bytes += comm.codec.wire_bytes(x.numel())
         return await super().reduces(reducer, x, comm)
-
-    def _estimate_host_seconds(self, request: Request[Any]) -> float:
-        if self.cluster.in_stream and isinstance(request, (Collective, AllReduce)):
-            return _COLLECTIVE_HOST_SECONDS
-        return super()._estimate_host_seconds(request)
 
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
         """Return the communication rounds that model an NCCL all-reduce.
