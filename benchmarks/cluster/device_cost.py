@@ -24,8 +24,12 @@ from benchmarks.harness.model_shapes import MODELS
 
 
 @functools.cache
-def record_case(case: Case) -> list[Entry]:
-    return record_training(compile_device(ROOT / "build", records=True), case)
+def record_case(case: Case, *, counts_calls: bool = False) -> list[Entry]:
+    return record_training(compile_device(ROOT / "build", records=True), case, counts_calls=counts_calls)
+
+
+def record_with_calls(case: Case) -> list[Entry]:
+    return record_case(case, counts_calls=True)
 
 
 def count_case(case: Case) -> DeviceCounts:

@@ -14,25 +14,37 @@ The kinds of entries, with their details:
     collective  pattern, bytes, ranks, ranks in this node, communicator, work
     wait_work   work, for which the current stream waits
     control     a blocking round over gloo
+
+The journal reads no clock. Its time advances only within `count_calls`, so it repeats exactly for given versions of
+Python and torch.
 """
 
 from __future__ import annotations
 
 import ctypes
-import time
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
+from types import FrameType
 from typing import Any, NamedTuple
 
 from benchmarks.cluster.null_device import register_device
+
+CALL_NANOSECONDS = {"fast": 750, "slow": 1500}
+"""The price of a call of a Python or built-in function: about its CPU time on an AMD EPYC, and on a Xeon of 2 GHz.
+
+``python -m benchmarks host_time --rate`` measures it.
+"""
+_META_KERNELS = ("torch/_refs", "torch/_prims", "torch/_meta_reg", "torch/_decomp", "torch/_compile")
 
 _device: ctypes.CDLL
 
 
 class Entry(NamedTuple):
     nanoseconds: int
-    """CPU time of the host's thread, without that of the recorders."""
+    """The price of the calls that were counted before this entry; as recorded, on the slow host."""
     stream: int
     kind: str
     details: tuple[Any, ...]
@@ -55,14 +67,44 @@ def add_entry(kind: str, *details: object) -> None:
 
 
 @contextmanager
-def pause_clock() -> Iterator[None]:
-    """Exclude the CPU time of the ``with`` block from the timestamps of later trace entries. Pauses may be nested."""
-    excluded = ctypes.c_longlong.in_dll(_device, "shape_nanoseconds")
-    clock = time.thread_time_ns() - excluded.value
+def uncounted() -> Iterator[None]:
+    """Decorate a recorder, so that `count_calls` also leaves out the functions that it calls."""
+    yield
+
+
+def count_calls(step: Callable[[], None]) -> None:
+    """Run `step`, and advance the journal's clock at each call of a Python or built-in function in this thread.
+
+    The mocks of this folder are left out, and so are the meta kernels that infer shapes for the mock GPU.
+    """
+    offset = ctypes.c_longlong.in_dll(_device, "shape_nanoseconds")
+    price, folder, decorator = CALL_NANOSECONDS["slow"], str(Path(__file__).parent), uncounted()(step).__code__
+    is_meta_kernel = cache(lambda file: any(part in file for part in _META_KERNELS))
+    muted_frame = None
+
+    def observe(frame: FrameType, event: str, _: object) -> None:
+        nonlocal muted_frame
+        if muted_frame is not None:
+            if frame is muted_frame and event == "return":
+                muted_frame = None
+        elif event in ("call", "c_call"):
+            code = frame.f_code
+            if code is decorator or is_meta_kernel(code.co_filename):
+                muted_frame = frame
+            elif not code.co_filename.startswith(folder):
+                offset.value -= price
+
+    sys.setprofile(observe)
     try:
-        yield
+        step()
     finally:
-        excluded.value = time.thread_time_ns() - clock
+        sys.setprofile(None)
+
+
+def price_calls(journal: list[Entry], host: str) -> list[Entry]:
+    """Return the recorded `journal` with the times of `host`, a key of `CALL_NANOSECONDS`."""
+    recorded, price = CALL_NANOSECONDS["slow"], CALL_NANOSECONDS[host]
+    return [entry._replace(nanoseconds=entry.nanoseconds // recorded * price) for entry in journal]
 
 
 def read_journal() -> list[Entry]:

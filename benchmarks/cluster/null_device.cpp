@@ -19,7 +19,9 @@ using torch::jit::Stack;
 extern "C" {
 long long launches;
 long long host_reads;         // waits of the host for the device
-long long shape_nanoseconds;  // CPU time in meta kernels, which a real device does not spend
+// Subtracted from the host's clock: the CPU time in meta kernels, which a real device does not spend. The recording
+// device's clock stands still, and journal.py advances it by lowering this.
+long long shape_nanoseconds;
 }
 
 namespace {
@@ -31,9 +33,13 @@ const DispatchKeySet KEYS(DispatchKey::PrivateUse1);
 constexpr size_t MAX_REAL_BYTES = 1 << 14;
 
 long long read_thread_nanoseconds() {
+#ifdef RECORDING_DEVICE
+  return 0;
+#else
   timespec time;
   clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
   return time.tv_sec * 1000000000LL + time.tv_nsec;
+#endif
 }
 
 // Gives large blocks distinct addresses that nothing is mapped to.

@@ -1,7 +1,6 @@
 """Predict step times on one machine of PCIe GPUs, relative to stock torch in bf16. Needs Linux and a C++ compiler.
 
-No GPU has run this. Steps are simulated as in `predicted_steps`, but host CPU time is ignored, so the result is
-deterministic.
+No GPU has run this. Steps are simulated as in `predicted_steps`, but without the host's time.
 """
 
 from __future__ import annotations

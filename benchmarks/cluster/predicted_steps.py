@@ -2,8 +2,8 @@
 
 No GPU has run this. The real `attach`, DDP and FSDP2 run on a mock GPU that traces their operations. `timeline.py`
 converts the trace into times, using published hardware figures. For comparison, the `plan` command gets the same
-figures and the predicted compute time. Host overhead is measured as CPU time on this machine, so run the benchmark
-while the machine is idle. All else is deterministic.
+figures and the predicted compute time. The host's time comes from counted calls, as in `host_time`, so the results
+repeat exactly.
 
 The exit code is 1 if an 8-bit pipeline takes more than 0.9 of the stock step time for Llama 8B under HSDP on A100s, or
 for Llama 1B on 4090s.
@@ -19,10 +19,10 @@ import torch
 
 import ptcollect as pc
 from benchmarks.cluster.bounds import Bound
-from benchmarks.cluster.device_cost import record_case
+from benchmarks.cluster.device_cost import record_with_calls
 from benchmarks.cluster.device_counts import count_parameters
 from benchmarks.cluster.recorded_training import ALONE, STOCK_BF16, Case
-from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES, TOKENS, predict_step
+from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES, TOKENS, predict_on_hosts, predict_step
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 from ptcollect.commands.arguments import read_codec
@@ -32,6 +32,8 @@ from ptcollect.commands.gpu_candidates import compare_on_gpus
 EIGHT_BITS = ("int8", "sqrt8")
 LINES = ("dense", "bf16", *EIGHT_BITS)
 ADVISED = ("dense", "bf16", "sqrt8")  # by default, `plan` lists "int8" only for comparison
+SIMULATIONS = ("seconds", "seconds_with_fast_host", "seconds_with_host")
+"""The keys of a row's step times: without a host, on the fast one and on the slow one."""
 
 
 class Setting(NamedTuple):
@@ -69,16 +71,16 @@ SETTINGS = (
 
 
 def predict_setting(setting: Setting) -> dict[str, Any]:
-    """Return each pipeline's simulated step time, without and with host time, and the predictions of `plan`."""
+    """Return each pipeline's simulated step time, without a host and on both, and the predictions of `plan`."""
     machine, tokens = MACHINES[setting.machine], TOKENS[setting.case.model]
-    seconds, with_host = {}, {}
+    seconds, with_fast_host, with_host = {}, {}, {}
     for line in (ALONE, STOCK_BF16, *setting.lines):
         weights = setting.case.weights if line in setting.lines else None
-        journal = record_case(setting.case._replace(line=line, weights=weights))
+        journal = record_with_calls(setting.case._replace(line=line, weights=weights))
         seconds[line] = predict_step(journal, machine, tokens)
-        with_host[line] = predict_step(journal, machine, tokens, counts_host=True)
-    planned = plan_setting(setting, with_host[ALONE])
-    return {"title": setting.title, "seconds": seconds, "seconds_with_host": with_host, **planned}
+        with_fast_host[line], with_host[line] = predict_on_hosts(journal, machine, tokens).values()
+    simulated = {"seconds": seconds, "seconds_with_fast_host": with_fast_host, "seconds_with_host": with_host}
+    return {"title": setting.title, **simulated, **plan_setting(setting, with_host[ALONE])}
 
 
 def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
@@ -111,15 +113,20 @@ def find_winner(seconds: dict[str, float]) -> str:
     return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
 
 
+def format_host_ratios(fast: float, slow: float) -> str:
+    """Return the ratios on the fast and on the slow host, or only one if they round to the same."""
+    return " / ".join(dict.fromkeys(f"{ratio:.2f}" for ratio in (fast, slow)))
+
+
 def format_steps(rows: list[dict[str, Any]], key: str = "seconds") -> str:
     names = [f'`"{line}"`' for line in LINES]
-    header = ["Predicted step, ms", "Compute alone", "Stock bf16", *names, "sqrt8 / stock", "With host time"]
+    header = ["Predicted step, ms", "Compute alone", "Stock bf16", *names, "sqrt8 / stock", "Fast / slow host"]
     lines = []
     for row in rows:
         times = {line: f"{1000 * seconds:,.0f}" for line, seconds in row[key].items()}
         cells = [times.get(line, "") for line in (ALONE, STOCK_BF16, *LINES)]
-        ratios = [f"{each['sqrt8'] / each[STOCK_BF16]:.2f}" for each in (row["seconds"], row["seconds_with_host"])]
-        lines.append([row["title"], *cells, *ratios])
+        ratio, *on_hosts = (row[each]["sqrt8"] / row[each][STOCK_BF16] for each in SIMULATIONS)
+        lines.append([row["title"], *cells, f"{ratio:.2f}", format_host_ratios(*on_hosts)])
     return table(header, lines)
 
 
@@ -145,13 +152,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--save", action="store_true", help="update results/predicted_steps.json")
-    output.add_argument("--host", action="store_true", help="include the host's time in the step times and the bounds")
+    output.add_argument("--host", action="store_true", help="include the slow host's time in the steps and bounds")
     args = parser.parse_args()
     key = "seconds_with_host" if args.host else "seconds"
     rows = [predict_setting(setting) for setting in SETTINGS]
     bounds = [bound for setting, row in zip(SETTINGS, rows, strict=True) for bound in list_bounds(setting, row[key])]
     print("Predictions; no GPU was measured.", format_steps(rows, key), sep="\n")
-    print("\nThe error of `plan`, relative to those with the host's time:", format_plans(rows), "", *bounds, sep="\n")
+    print("\nThe error of `plan`, relative to those on the slow host:", format_plans(rows), "", *bounds, sep="\n")
     if args.save:
         save_result("predicted_steps", "steps", {"rows": rows, "bounds": [bound._asdict() for bound in bounds]})
     return int(not all(bound.is_met for bound in bounds))

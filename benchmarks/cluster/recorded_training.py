@@ -22,14 +22,14 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import ptcollect as pc
 from benchmarks.cluster import stand_ins
 from benchmarks.cluster.forking import run_forked
-from benchmarks.cluster.journal import Entry, add_entry, open_journal, read_journal
+from benchmarks.cluster.journal import Entry, add_entry, count_calls, open_journal, read_journal
 from benchmarks.cluster.null_device import DEVICE
 from benchmarks.cluster.recorders import add_callback_stream, install_recorders
-from benchmarks.harness.hooks import wrap_in_ddp
+from benchmarks.harness.hooks import average_gradients, wrap_in_ddp
 from benchmarks.harness.model_shapes import MODELS, Shapes, build_skeleton
 
 ALONE, STOCK, STOCK_BF16 = "alone", "stock", "stock bf16"
-WRAPPERS = ("ddp", "hook", "readme", "hsdp", "fsdp")
+WRAPPERS = ("ddp", "hook", "readme", "attach", "loop", "hsdp", "fsdp")
 STEPS = 3  # the last is warm, and in it the ranks compare neither the order of their buckets nor their replicas
 
 
@@ -38,7 +38,8 @@ class Case(NamedTuple):
     """A key of `MODELS`."""
     wrapper: str
     """One of `WRAPPERS`. ``hook`` is DDP with `as_ddp_hook`; ``readme`` also has DDP's default options, and always
-    passes the model to the hook. ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
+    passes the model to the hook. ``attach`` is ``ddp`` with DDP's default options. ``loop`` calls the pipeline on the
+    gradients of a plain module. ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
     line: str
     """`ALONE` (one GPU, or one node under FSDP2), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
     `` weighted`` also gets ``weight=``, and one that ends in `` clamped`` a custom stage after its reducer."""
@@ -61,6 +62,11 @@ class Case(NamedTuple):
     @property
     def is_sharded(self) -> bool:
         return self.wrapper in ("hsdp", "fsdp")
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the model runs without DDP or HSDP, so that backward averages nothing between replicas."""
+        return self.line == ALONE or (self.wrapper == "loop" and self.line not in (STOCK, STOCK_BF16))
 
     @property
     def shards(self) -> int:
@@ -106,44 +112,63 @@ class Layers(nn.Module):
         return x
 
 
-def record_training(library: Path, case: Case) -> list[Entry]:
-    """Train `STEPS` steps in a forked process and return the device trace; `library` is the compiled mock device."""
+def record_training(library: Path, case: Case, *, counts_calls: bool = False) -> list[Entry]:
+    """Train `STEPS` steps in a forked process and return the device trace; `library` is the compiled mock device.
+
+    With `counts_calls`, which is slower, the last step's entries have the host's time.
+    """
     importlib.import_module("torch.testing._internal.distributed.fake_pg")  # once for all children
-    return run_forked(str(case), partial(_record_here, library, case))
+    return run_forked(str(case), partial(_record_here, library, case, counts_calls))
 
 
-def _record_here(library: Path, case: Case) -> list[Entry]:
+def _record_here(library: Path, case: Case, counts_calls: bool) -> list[Entry]:
     gc.freeze()  # a collection would copy the parent's pages
     open_journal(library)
-    torch.autograd.set_multithreading_enabled(False)  # so that one thread's clock sees everything
+    torch.autograd.set_multithreading_enabled(False)  # so that one thread makes all calls
     stand_ins.install_triton()
     install_recorders(case.node_size)
     stand_ins.join_job(case.nodes * case.node_size)
-    sys.modules["torch.optim.sgd"].sgd = lambda *_, **__: add_entry("optimizer")
+    sys.modules["torch.optim.sgd"].sgd = lambda *_, **__: None
     wrap = _wrap_in_fsdp if case.is_sharded else _wrap_in_ddp
     model = wrap(_build_model(MODELS[case.model]()).to(case.param_dtype), case)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
+    params, loop_pipeline = {path: param for path, param in model.named_parameters() if param.requires_grad}, None
     if case.line not in (ALONE, STOCK, STOCK_BF16):
-        _attach_line(model, optimizer, case)
+        if case.wrapper == "loop":
+            loop_pipeline = pc.parse(case.line)
+        else:
+            _attach_line(model, optimizer, case)
     # FSDP2 reduces a unit when its input has a gradient. DDP's hook would take that for a sign of discarded passes.
     x = torch.zeros((), device=DEVICE, requires_grad=case.is_sharded)
-    gc.collect()
-    gc.freeze()
-    for _ in range(STEPS):
+
+    def take_step() -> None:
         optimizer.zero_grad()
         add_entry("step")
         for _ in range(case.micro_batches - 1):
             with _skip_all_reduce(model, case):
                 model(x).backward()
         model(x).backward()
+        if loop_pipeline is not None:
+            average_gradients(loop_pipeline, params)
         add_entry("backward_returned")
         optimizer.step()
+        add_entry("optimizer")
+
+    gc.collect()
+    gc.freeze()
+    for _ in range(STEPS - 1):
+        take_step()
+    if counts_calls:
+        gc.disable()  # a collection would add the calls of finalizers
+        count_calls(take_step)
+    else:
+        take_step()
     return read_journal()
 
 
 @contextlib.contextmanager
 def _skip_all_reduce(model: nn.Module, case: Case) -> Iterator[None]:
-    if case.line == ALONE or case.wrapper == "fsdp":
+    if case.is_plain or case.wrapper == "fsdp":
         yield
     elif case.wrapper == "hsdp":
         model.set_requires_all_reduce(False)
@@ -161,8 +186,9 @@ def _build_model(shapes: Shapes) -> Layers:
     if any("lora" in path for path in shapes):
         for path, param in model.named_parameters():
             param.requires_grad_("lora" in path)
-    if "lm_head.weight" not in shapes:
-        model.tied = [model.get_submodule(next(iter(shapes)).rpartition(".")[0])]
+    first = model.get_submodule(next(iter(shapes)).rpartition(".")[0])
+    if first.is_lookup and "lm_head.weight" not in shapes:
+        model.tied = [first]
     return model
 
 
@@ -177,7 +203,7 @@ def _wrap_in_fsdp(model: Layers, case: Case) -> nn.Module:
     mesh = _build_mesh(case)
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32 if case.line == STOCK else torch.bfloat16)
     units = [module for path, module in model.named_modules() if re.search(r"\b(h|layers)\.\d+$", path)]
-    if not model.tied:  # as torchtitan does
+    if hasattr(model, "lm_head"):  # as torchtitan does
         units += [model.model.embed_tokens, model.lm_head]
     for module in (*units, model):
         fully_shard(module, mesh=mesh, mp_policy=policy)
@@ -185,9 +211,9 @@ def _wrap_in_fsdp(model: Layers, case: Case) -> nn.Module:
 
 
 def _wrap_in_ddp(model: Layers, case: Case) -> nn.Module:
-    if case.line == ALONE:
+    if case.is_plain:
         return model
-    ddp = wrap_in_ddp(model, "ddp", bucket_view=case.wrapper != "readme")
+    ddp = wrap_in_ddp(model, "ddp", bucket_view=case.wrapper in ("ddp", "hook"))
     if case.line == STOCK_BF16 and case.param_dtype != torch.bfloat16:
         ddp._check_comm_hook = lambda hook: None  # it asks for CUDA
         ddp.register_comm_hook(None, add_callback_stream(default_hooks.bf16_compress_hook))
@@ -206,7 +232,7 @@ def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case)
     options = {"weights": case.weights}
     if case.line.endswith(" weighted"):
         options["weight"] = lambda: 1000 + dist.get_rank()
-    if "diloco" in text and case.wrapper == "ddp" and case.nodes > 1:
+    if "diloco" in text and case.wrapper in ("ddp", "attach") and case.nodes > 1:
         # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
         group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
         sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.cluster import stand_ins
-from benchmarks.cluster.journal import add_entry, pause_clock
+from benchmarks.cluster.journal import add_entry, uncounted
 from benchmarks.cluster.null_device import DEVICE
 from ptcollect.adapters.parameters import slices
 from ptcollect.adapters.parameters.mirror import Mirror
@@ -34,7 +34,7 @@ class Work:
 
     _numbers = itertools.count(1)
 
-    @pause_clock()
+    @uncounted()
     def __init__(self, pattern: str, ranks: list[int], nbytes: int, communicator: object) -> None:
         self._number = next(self._numbers)
         local_ranks = sum(rank < stand_ins.NODE_SIZE for rank in ranks)
@@ -65,7 +65,7 @@ class RecordingNccl(stand_ins.Nccl):
         super().recv(tensors, peer, tag)
         self._last_sender = self._ranks[peer]
 
-    @pause_clock()
+    @uncounted()
     def _end_coalescing(self, *_: Any) -> Work:
         sends, self._sends = dict(self._sends), []
         # In a ring over all ranks, rank 0 sends within its node and receives from another.
@@ -124,7 +124,7 @@ def _connect_device(
     return backend
 
 
-@pause_clock()
+@uncounted()
 def _record_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
     operands = [arg if isinstance(arg, list) else [arg] for arg in args[:2]]
     sizes = [x.nbytes for operand in operands for x in operand if isinstance(x, Tensor)]
@@ -148,7 +148,7 @@ def _record_hop(run_hop: Callable[..., None], form: Any, hop: Any, packet: Tenso
     _add_hop_entries(form, hop, packet)
 
 
-@pause_clock()
+@uncounted()
 def _add_hop_entries(form: Any, hop: Any, packet: Tensor | None) -> None:
     variant = gpu.Variant.of(form, hop, encodes=packet is not None)
     rows = [hop.x if variant.x else None, hop.carried if variant.carried else None, hop.residual, hop.out]

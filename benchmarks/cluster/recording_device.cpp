@@ -9,10 +9,10 @@ namespace {
 
 std::string journal;
 
-// Appends a line: the host's CPU time, the current stream, `text` and `numbers`.
+// Appends a line: the host's clock, the current stream, `text` and `numbers`.
 template <class... Numbers>
 void note(const std::string& text, Numbers... numbers) {
-  journal += std::to_string(read_thread_nanoseconds() - shape_nanoseconds) + " ";
+  journal += std::to_string(-shape_nanoseconds) + " ";
   journal += std::to_string(Guard::current_stream) + " " + text;
   ((journal += " " + std::to_string(numbers)), ...);
   journal += "\n";

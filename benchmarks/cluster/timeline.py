@@ -4,17 +4,18 @@ Streams and communicators are queues; events order them as the journal says. The
 the node's uplink are three resources, each shared equally among what runs on it. Collectives start in the order of
 their launches, as with NCCL_LAUNCH_ORDER_IMPLICIT=1 from CUDA 12.3. The host stops at each read from the device.
 
-With `counts_host`, the host issues each entry after its thread's CPU time plus `LAUNCH_SECONDS`, and the step begins
-with an idle device. Otherwise the host takes no time, and the prediction is the same on every machine.
+With `counts_host`, the host issues each entry after the price of its counted calls plus `LAUNCH_SECONDS`, and the step
+begins with an idle device. Otherwise the host takes no time. Neither prediction depends on this machine's speed.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from benchmarks.cluster.journal import Entry, find_last
+from benchmarks.cluster.journal import CALL_NANOSECONDS, Entry, find_last, price_calls
 
 
 class Machine(NamedTuple):
@@ -37,8 +38,8 @@ MACHINES = {
     "A100/25": Machine(8, 0.4 * 312e12, 0.8 * 2.04e12, 230e9, 0.9 * 3.125e9, 15e-6),
     "4090/25": Machine(4, 0.4 * 165e12, 0.8 * 1.01e12, 12e9, 0.9 * 3.125e9, 40e-6),
 }
-TOKENS = {"gpt2": 16384, "llama1b": 8192, "llama8b": 8192}
-"""Per rank and micro-batch."""
+TOKENS = {"gpt2": 16384, "llama1b": 8192, "llama8b": 8192, "resnet50": 8192, "lora": 8192}
+"""Per rank and micro-batch. For ResNet-50, this is the arithmetic of about 50 images."""
 POINT_TO_POINT = ("exchange", "ring")
 KERNEL_SECONDS, COLLECTIVE_SECONDS = 2e-6, 20e-6
 LAUNCH_SECONDS = {
@@ -68,14 +69,31 @@ def predict_on_pcie(journal: list[Entry], ranks: int, rate: float, tokens: int =
 def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, counts_host: bool = False) -> float:
     """Predict how many seconds the last training step in the device trace `journal` takes on `machine`."""
     entries, graph = journal[find_last(journal, "step") :], _TaskGraph(machine, tokens)
+    for entry, host_seconds in _time_entries(entries):
+        graph.add_entry(entry, host_seconds if counts_host else 0)
+    return _run_tasks(graph.tasks)
+
+
+def predict_on_hosts(journal: list[Entry], machine: Machine, tokens: float) -> dict[str, float]:
+    """Predict the step's seconds on the fast and on the slow host, from a `journal` with counted calls."""
+    return {
+        host: predict_step(price_calls(journal, host), machine, tokens, counts_host=True) for host in CALL_NANOSECONDS
+    }
+
+
+def sum_host_seconds(journal: list[Entry]) -> float:
+    """Return how long the host works in the last step of `journal`, without its waits for the device."""
+    return sum(seconds for _, seconds in _time_entries(journal[find_last(journal, "step") :]))
+
+
+def _time_entries(entries: list[Entry]) -> Iterator[tuple[Entry, float]]:
+    """Yield each entry that the host issues, with the seconds that it takes the host after the previous one."""
     clock = entries[0].nanoseconds
     for entry in entries:
         if entry.kind not in ("allocate", "free"):
-            cpu_seconds = max(entry.nanoseconds - clock, 0) / 1e9
             launch_seconds = LAUNCH_SECONDS.get("triton" if entry.is_triton else entry.kind, 0)
-            graph.add_entry(entry, cpu_seconds + launch_seconds if counts_host else 0)
-            clock = max(clock, entry.nanoseconds)  # `pause_clock` sets the journal's clock back
-    return _run_tasks(graph.tasks)
+            yield entry, (entry.nanoseconds - clock) / 1e9 + launch_seconds
+            clock = entry.nanoseconds
 
 
 def compute_ring_factor(pattern: str, ranks: int, local_ranks: int) -> float:

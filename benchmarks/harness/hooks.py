@@ -57,6 +57,13 @@ def wrap_in_ddp(model: nn.Module, hook: str, *, bucket_view: bool = True) -> nn.
     return ddp
 
 
+def average_gradients(pipeline: pc.Pipeline, params: dict[str, nn.Parameter]) -> None:
+    """Replace the gradients of `params` with the result of `pipeline`, as the README's custom loop does."""
+    grads = pipeline({name: param.grad for name, param in params.items()}, missing="zeros")
+    for name, param in params.items():
+        param.grad = grads.pop(name)
+
+
 def reduce_max(value: float) -> float:
     """Return the largest `value` of all ranks; also a barrier."""
     dist.all_reduce(largest := torch.tensor(float(value)), dist.ReduceOp.MAX)

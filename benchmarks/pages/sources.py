@@ -29,6 +29,7 @@ ON_MAIN_PAGE = (
         "|".join(SITE_CONTENDERS),
     ),
     Source("Predicted step times", "predicted_steps --save"),
+    Source("The host's time", "host_time --save"),
     Source("One machine without NVLink", "one_machine --save"),
     Source("The README's chain", "readme_chain --save"),
     Source("The README's programs", "finetune_readme --save"),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.cluster import finetune_readme, one_machine, readme_chain
+from benchmarks.cluster import finetune_readme, host_time, one_machine, readme_chain
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence import finetune_smol, further_steps
@@ -64,8 +64,8 @@ def format_clusters() -> str:
         runs = [row for section in ("scale", "models", "shards") for row in results[section]["rows"]]
         small, large = (row for row in runs if (row["model"], row["method"]) == (model, method))
         counts = [f"{large['launches']:,}", f"{large['python'] / small['python']:.2f}", f"{large['uplink']:.2f}"]
-        rows.append([MODEL_TITLES[model], title, f"{large['ms']:.0f}", *counts])
-    header = ["Model", "Method", "Host ms", "NCCL launches", "Python calls, 512 / 16 ranks", "Sent by a node"]
+        rows.append([MODEL_TITLES[model], title, *counts])
+    header = ["Model", "Method", "NCCL launches", "Python calls, 512 / 16 ranks", "Sent by a node"]
     return add_source(format_table(header, rows, text_columns=2), "GPU clusters")
 
 
@@ -77,6 +77,12 @@ def format_plan_errors() -> str:
     result = read_results("predicted_steps")["steps"]
     source = f"`python -m benchmarks predicted_steps --save`, commit `{result['machine']['revision'][:7]}`."
     return f"{format_plans(result['rows'])}\n\n{source}"
+
+
+def format_plan_host_time() -> str:
+    result = read_results("host_time")["costs"]
+    source = f"`python -m benchmarks host_time --save`, commit `{result['machine']['revision'][:7]}`."
+    return f"{host_time.format_plans(result['jobs'])}\n\n{source}"
 
 
 def format_hsdp_link() -> str:
@@ -168,7 +174,10 @@ SUMMARIES = {
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
-    "readme_chain": lambda: readme_chain.format_chains(read_results("readme_chain")["chains"]["rows"]),
+    "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
+    "readme_chain": lambda: readme_chain.format_steps(read_results("readme_chain")["steps"]["rows"]),
+    "host_time": lambda: host_time.format_costs(read_results("host_time")["costs"]["jobs"]),
+    "plan_host_time": format_plan_host_time,
     "readme_programs": format_readme_programs,
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.cluster.device_counts import count_parameters, count_step
 from benchmarks.cluster.journal import Entry
 from benchmarks.cluster.recorded_training import Case
-from benchmarks.cluster.timeline import Machine, predict_step
+from benchmarks.cluster.timeline import Machine, predict_on_hosts, predict_step, sum_host_seconds
 
 MACHINE = Machine(node_size=2, flops=2, memory=1, within=10, uplink=1, hop=0)
 STEP, END = (0, "step"), (0, "backward_returned")
@@ -49,11 +49,18 @@ def test_a_collective_waits_for_the_start_of_the_previous_one_but_not_for_its_en
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(4 + 3, abs=1e-3)
 
 
-def test_host_time_is_cpu_time_plus_an_overhead_per_launch():
-    kernels = [Entry(seconds * 10**9, 0, "kernel", ("triton::encode", 0)) for seconds in (2, 1, 3)]
+def test_host_time_is_the_price_of_the_calls_plus_an_overhead_per_launch():
+    kernels = [Entry(seconds * 10**9, 0, "kernel", ("triton::encode", 0)) for seconds in (2, 2, 3)]
     journal = [*make_journal(STEP), *kernels]
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(3 * 2e-6)
     assert predict_step(journal, MACHINE, tokens=1, counts_host=True) == pytest.approx(3 + 3 * 35e-6 + 2e-6)
+    assert sum_host_seconds(journal) == pytest.approx(3 + 3 * 35e-6)
+
+
+def test_the_hosts_differ_in_the_price_of_a_call_but_not_of_a_launch():
+    journal = [*make_journal(STEP), Entry(1000 * 1500, 0, "kernel", ("triton::encode", 0))]
+    expected = {"fast": 1000 * 0.75e-6 + 35e-6 + 2e-6, "slow": 1000 * 1.5e-6 + 35e-6 + 2e-6}
+    assert predict_on_hosts(journal, MACHINE, tokens=1) == pytest.approx(expected)
 
 
 def test_traffic_and_peak_memory_are_counted_only_for_the_last_step_of_a_trace():

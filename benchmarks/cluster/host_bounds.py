@@ -1,0 +1,120 @@
+"""The host's work in a step of the README's programs, and upper bounds on it. No clock is read, so all are exact."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from benchmarks.cluster.bounds import Bound
+from benchmarks.cluster.device_bounds import README_CHAIN
+from benchmarks.cluster.device_counts import count_parameters, count_step
+from benchmarks.cluster.journal import CALL_NANOSECONDS, Entry, find_last, price_calls
+from benchmarks.cluster.recorded_training import ALONE, STOCK, STOCK_BF16, Case
+from benchmarks.cluster.timeline import MACHINES, TOKENS, predict_step, sum_host_seconds
+
+Record = Callable[[Case], list[Entry]]
+"""Returns the device trace of a case, with counted calls."""
+
+PROGRAMS = {
+    "bf16": ("readme", STOCK_BF16),
+    "hook": ("readme", README_CHAIN.format("all_to_all_avg")),
+    "ring": ("readme", README_CHAIN.format("ring_reduce")),
+    "loop": ("loop", README_CHAIN.format("all_to_all_avg")),
+    "attach": ("attach", "sqrt8"),
+    "flat": ("readme", README_CHAIN.format("all_to_all_avg").replace("shard(), ", "")),
+}
+"""The wrapper and the line of each program. ``bf16`` is torch's hook."""
+TITLES = {
+    "bf16": "torch's bf16 hook",
+    "hook": "Hook",
+    "ring": "Hook, ring",
+    "loop": "Loop",
+    "attach": '`attach("sqrt8")`',
+    "flat": "Hook, no `shard()`",
+}
+COUNTED_PYTHON = (3, 11)
+"""The version to which the limits on calls apply. Others make more or fewer calls for the same code."""
+MAX_EXTRA_GB = 0.4
+
+
+class HostCost(NamedTuple):
+    """What a step costs the host beyond that of plain DDP, or for a loop beyond that of the model alone."""
+
+    calls: int
+    """Of Python and built-in functions."""
+    launches: int
+    """All collectives and batches of messages on NCCL; those of plain DDP are not subtracted."""
+    seconds: dict[str, float]
+    """With the assumed time of the launches, by the keys of `CALL_NANOSECONDS`."""
+
+
+class HostLimit(NamedTuple):
+    case: Case
+    calls: int
+    launches: int
+    h100_step: float
+    """The predicted step on the slow host over that of torch's bf16 hook."""
+    a100_step: float
+
+    def check_calls(self, record: Record) -> Iterator[Bound]:
+        """Yield the bounds that depend on the version of Python."""
+        yield Bound(f"{self.case}: calls", count_host_cost(self.case, record).calls, self.calls)
+        for gpu, limit in (("H100", self.h100_step), ("A100", self.a100_step)):
+            machine, tokens = MACHINES[gpu]._replace(node_size=self.case.node_size), TOKENS[self.case.model]
+            step, stock_step = (
+                predict_step(record(case), machine, tokens, counts_host=True)
+                for case in (self.case, replace_program(self.case, "bf16"))
+            )
+            yield Bound(f"{self.case}: predicted step on {gpu}s over torch's bf16 hook", step / stock_step, limit)
+
+    def check_device(self, record: Record) -> Iterator[Bound]:
+        """Yield the bounds on the launches and, for a hook, on the peak memory."""
+        yield Bound(f"{self.case}: NCCL launches", count_step(record(self.case), self.case).launches, self.launches)
+        if self.case.wrapper == "readme":
+            extra_gb = count_extra_bytes(self.case, record) / 1e9
+            yield Bound(f"{self.case}: peak GB above torch's bf16 hook", extra_gb, MAX_EXTRA_GB)
+
+
+def make_case(model: str, program: str, nodes: int, node_size: int) -> Case:
+    return Case(model, *PROGRAMS[program], nodes, node_size)
+
+
+def replace_program(case: Case, program: str) -> Case:
+    return make_case(case.model, program, case.nodes, case.node_size)
+
+
+def count_host_cost(case: Case, record: Record) -> HostCost:
+    if case.is_sharded:
+        plain = case._replace(line=STOCK_BF16, weights=None)
+    else:  # the host's work under plain DDP is the same for every layout, so one recording serves
+        plain = Case(case.model, "readme", ALONE if case.wrapper == "loop" else STOCK, 1, 2)
+    journal, baseline = record(case), record(plain)
+    seconds = {
+        host: sum_host_seconds(price_calls(journal, host)) - sum_host_seconds(price_calls(baseline, host))
+        for host in CALL_NANOSECONDS
+    }
+    return HostCost(_count_calls(journal) - _count_calls(baseline), count_step(journal, case).launches, seconds)
+
+
+def count_extra_bytes(case: Case, record: Record) -> float:
+    """Return by how much the peak device memory of `case` exceeds that of torch's bf16 hook."""
+    peak, stock_peak = (count_step(record(each), each).peak for each in (case, replace_program(case, "bf16")))
+    return (peak - stock_peak) * 4 * count_parameters(case.model)
+
+
+def _count_calls(journal: list[Entry]) -> int:
+    return (journal[-1].nanoseconds - journal[find_last(journal, "step")].nanoseconds) // CALL_NANOSECONDS["slow"]
+
+
+LIMITS = (
+    HostLimit(make_case("llama1b", "attach", 8, 8), 70_500, 192, 1.06, 0.85),
+    HostLimit(make_case("llama1b", "hook", 8, 8), 106_000, 164, 1.25, 0.88),
+    HostLimit(make_case("llama1b", "ring", 8, 8), 220_000, 656, 2.46, 0.90),
+    HostLimit(make_case("llama1b", "loop", 8, 8), 80_000, 164, 1.16, 1.09),
+    HostLimit(make_case("gpt2", "hook", 1, 2), 13_500, 14, 1.34, 1.03),
+    HostLimit(make_case("gpt2", "attach", 8, 8), 16_000, 28, 1.46, 0.98),
+    HostLimit(make_case("gpt2", "hook", 8, 8), 25_000, 28, 1.80, 1.00),
+    HostLimit(make_case("resnet50", "hook", 1, 8), 13_000, 8, 1.50, 1.50),
+    HostLimit(make_case("lora", "attach", 1, 8), 10_500, 4, 1.19, 1.17),
+    HostLimit(make_case("lora", "hook", 1, 8), 16_000, 8, 1.25, 1.25),
+)
