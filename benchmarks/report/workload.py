@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import ptcollect as pc
-from benchmarks.harness.hooks import wrap_in_ddp
 from benchmarks.report.contenders import Contender
 
 
@@ -94,6 +94,21 @@ def _build_model(size: str) -> Transformer:
     return Transformer(SIZES[size])
 
 
+def _wrap_in_ddp(model: nn.Module, hook: str) -> nn.parallel.DistributedDataParallel:
+    """Wrap `model` with torch's hook of that name. Unlike the other benchmarks' wrapper, this works on torch 2.6."""
+    one_bucket = hook == "powersgd" and dist.get_backend() == "gloo"  # with several, that hook hangs on gloo
+    ddp = nn.parallel.DistributedDataParallel(
+        model, gradient_as_bucket_view=True, bucket_cap_mb=10_000 if one_bucket else None
+    )
+    if hook == "fp16":
+        ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    elif hook == "stock_bf16":  # it runs on gloo, but torch's CPU build rejects a hook of that name
+        ddp.register_comm_hook(None, lambda state, bucket: default_hooks.bf16_compress_hook(state, bucket))  # noqa: PLW0108
+    elif hook == "powersgd":
+        ddp.register_comm_hook(powerSGD_hook.PowerSGDState(None, 4, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
+    return ddp
+
+
 class Training:
     """One rank's model, optimizer and data. Without a contender, the gradients are not synchronized."""
 
@@ -105,7 +120,7 @@ class Training:
         self.scaler = torch.amp.GradScaler(device.type, _LOSS_SCALE, enabled=workload.precision == "fp16")
         if contender is None:
             return
-        self.model = wrap_in_ddp(self.model, contender.torch_hook)
+        self.model = _wrap_in_ddp(self.model, contender.torch_hook)
         loss_scale = self.scaler if self.scaler.is_enabled() else None
         if isinstance(contender.pipeline, str):
             pc.attach(contender.pipeline, self.model, self.optimizer, loss_scale=loss_scale)
