@@ -107,14 +107,14 @@ def _count_calls(journal: list[Entry]) -> int:
 
 
 LIMITS = (
-    HostLimit(make_case("llama1b", "attach", 8, 8), 70_500, 192, 1.06, 0.85),
-    HostLimit(make_case("llama1b", "hook", 8, 8), 106_000, 164, 1.25, 0.88),
-    HostLimit(make_case("llama1b", "ring", 8, 8), 220_000, 656, 2.46, 0.90),
-    HostLimit(make_case("llama1b", "loop", 8, 8), 80_000, 164, 1.16, 1.09),
-    HostLimit(make_case("gpt2", "hook", 1, 2), 13_500, 14, 1.34, 1.03),
-    HostLimit(make_case("gpt2", "attach", 8, 8), 16_000, 28, 1.46, 0.98),
-    HostLimit(make_case("gpt2", "hook", 8, 8), 25_000, 28, 1.80, 1.00),
-    HostLimit(make_case("resnet50", "hook", 1, 8), 13_000, 8, 1.50, 1.50),
-    HostLimit(make_case("lora", "attach", 1, 8), 10_500, 4, 1.19, 1.17),
-    HostLimit(make_case("lora", "hook", 1, 8), 16_000, 8, 1.25, 1.25),
+    HostLimit(make_case("llama1b", "attach", 8, 8), 70_500, 192, 1.04, 0.85),
+    HostLimit(make_case("llama1b", "hook", 8, 8), 69_000, 92, 1.09, 0.88),
+    HostLimit(make_case("llama1b", "ring", 8, 8), 137_000, 368, 1.62, 0.88),
+    HostLimit(make_case("llama1b", "loop", 8, 8), 48_500, 92, 1.13, 1.08),
+    HostLimit(make_case("gpt2", "hook", 1, 2), 11_000, 12, 1.25, 1.02),
+    HostLimit(make_case("gpt2", "attach", 8, 8), 15_000, 28, 1.42, 0.97),
+    HostLimit(make_case("gpt2", "hook", 8, 8), 21_500, 24, 1.65, 1.00),
+    HostLimit(make_case("resnet50", "hook", 1, 8), 6_600, 4, 1.28, 1.28),
+    HostLimit(make_case("lora", "attach", 1, 8), 6_000, 4, 1.10, 1.10),
+    HostLimit(make_case("lora", "hook", 1, 8), 7_300, 4, 1.11, 1.11),
 )
