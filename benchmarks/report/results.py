@@ -106,6 +106,7 @@ def _list_comparison(results: Results, comparison: Comparison) -> Iterator[str]:
         legend += "\nExtra GB is the difference between their peaks in torch's allocator, which does not see NCCL."
     if comparison.predictions:
         legend += "\nThe predictions are those of `plan`, from the bandwidths and the step without synchronization."
+        legend += "\nThe measured extra memory is below the predicted one if the activations set the peak."
     yield legend
     yield _format_table({contenders[name].title: _list_figures(comparison, name, baseline) for name in steps})
     yield "The error is relative to plain DDP's result, the float32 mean of the ranks' gradients in the same step."
@@ -125,11 +126,15 @@ def _list_figures(comparison: Comparison, name: str, baseline: str) -> dict[str,
         "Predicted ratio": f"{predicted.seconds / predicted_baseline.seconds:.2f}"
         if predicted and predicted_baseline
         else "",
-        "Peak GB": f"{ours.allocated_bytes / 1e9:.2f}" if has_memory else "",
-        "Reserved GB": f"{ours.reserved_bytes / 1e9:.2f}" if has_memory else "",
-        "Extra GB": f"{(ours.allocated_bytes - theirs.allocated_bytes) / 1e9:.2f}" if has_memory else "",
-        "Predicted extra": "" if extra is None else f"{extra / 1e9:.2f}",
+        "Peak GB": _format_gigabytes(ours.allocated_bytes) if has_memory else "",
+        "Reserved GB": _format_gigabytes(ours.reserved_bytes) if has_memory else "",
+        "Extra GB": _format_gigabytes(ours.allocated_bytes - theirs.allocated_bytes) if has_memory else "",
+        "Predicted extra": "" if extra is None else _format_gigabytes(extra),
     }
+
+
+def _format_gigabytes(size: int) -> str:
+    return f"{round(size / 1e7) / 100:.2f}"  # never -0.00
 
 
 def _list_checks(check: Check, contender: Contender) -> dict[str, str]:
