@@ -55,7 +55,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
         contender = replace(CONTENDERS["readme"], title=function.__name__, pipeline=pipeline)
         monkeypatch.setitem(CONTENDERS, function.__name__, contender)
     output = tmp_path / "report.md"
-    names = "ddp stock_bf16 enlarge enlarge_on_one_rank run_out_of_memory readme sqrt4"
+    names = "ddp stock_bf16 enlarge enlarge_on_one_rank readme sqrt4 run_out_of_memory"
     options = f"--device cpu --size tiny --tokens 32 --repetitions 2 --contenders {names} --output"
     monkeypatch.setattr(sys, "argv", ["gpu_report", *options.split(), str(output)])
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
@@ -80,8 +80,12 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     assert re.search(r"(?s)\] plain DDP \.\.\..*\] +FAILED.*\| plain DDP", capsys.readouterr().out)
 
 
-def hang(device):
+def print_and_return(device):
     os.write(2, b"last words\n")
+    return device.type
+
+
+def hang(device):
     time.sleep(1000)
 
 
@@ -89,13 +93,14 @@ def crash(device):
     os._exit(7)
 
 
-@pytest.mark.parametrize(
-    ("part", "timeout", "message"), [(hang, 1, "No result within 1 s"), (crash, 100, "Rank 0: exited with code 7")]
-)
-def test_a_part_that_hangs_or_crashes_raises(part, timeout, message, monkeypatch):
+def test_a_part_that_hangs_or_crashes_raises_and_the_next_gets_new_ranks(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
-    with contextlib.closing(Ranks(Layout("cpu", 1), 100)) as ranks, pytest.raises(PartError, match=message):
-        ranks.run(part, timeout)
+    with contextlib.closing(Ranks(Layout("cpu", 1), 100)) as ranks:
+        assert ranks.run(print_and_return, 100).result == "cpu"
+        with pytest.raises(PartError, match=r"(?s)No result within 0\.1 s.*last words"):
+            ranks.run(hang, 0.1)
+        with pytest.raises(PartError, match="Rank 0: exited with code 7"):
+            ranks.run(crash, 100)
 
 
 def test_ranks_that_cannot_connect_are_not_started_again():
