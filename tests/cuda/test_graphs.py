@@ -10,6 +10,7 @@ import torch
 
 import ptcollect as pc
 from ptcollect import codecs
+from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.codecs import Hop, Row
 from ptcollect.interpreters.runtime.transports.nccl_failures import release_cached_memory
 from tests.cuda.graphs import capture_graph, train_with_graph
@@ -133,3 +134,24 @@ def check_cache(rank, n):
 
 def test_connecting_during_a_capture_keeps_the_cache():
     run_on_gpus(1, check_cache)
+
+
+def check_drift(rank, n):
+    params, mean = {"w": torch.ones(4, device="cuda")}, pc.all_reduce()
+    eager, captured = DriftCheck(), DriftCheck()
+    for drift in (eager, captured):
+        for _ in range(7):
+            drift.count_step()
+            drift.make_probe(mean, params, None)
+        drift.count_step()
+
+    def make_probe():
+        params["w"].add_(1)
+        return captured.make_probe(mean, params, None)
+
+    assert eager.make_probe(mean, params, None) is not None
+    assert capture_graph(make_probe)[1] is None
+
+
+def test_a_captured_step_does_not_compare_the_replicas():
+    run_on_gpus(2, check_drift, environment=EAGER)
