@@ -3,7 +3,7 @@
 import re
 
 from tests.benchmarks.test_gpu_report import read_rows
-from tests.support.scripts import run
+from tests.support.scripts import output_of, start
 
 # The ranks import this script too.
 SCRIPT = """
@@ -24,7 +24,9 @@ def test_the_report_checks_and_predicts_the_readmes_chain_on_triton(tmp_path):
     script, output = tmp_path / "script.py", tmp_path / "report.md"
     script.write_text(SCRIPT)
     options = "--size tiny --tokens 32 --precision fp16 --repetitions 1 --contenders fp16 readme --output"
-    printed = run(script, "gpu_report", *options.split(), output, NCCL_DEBUG="INFO", STANDIN_DEVICES="2")
+    process = start(script, "gpu_report", *options.split(), output, NCCL_DEBUG="INFO", STANDIN_DEVICES="2")
+    printed = output_of(process, seconds=300)
+    assert process.returncode == 0, printed
     assert "All parts ran, and all gradients passed their check." in printed
     report = output.read_text()
     assert "Warning" not in report
