@@ -44,26 +44,21 @@ CODECS = (*map(pc.codecs.by_name, ("int8", "int4", "bf16", "fp16", "sign")), pc.
 WARMUP = 3  # DDP rebuilds its buckets, and torch's PowerSGD starts at the third step
 
 
-def build_step(hook: str, device: str = "cpu") -> tuple[Callable[[], None], int]:
+def build_step(hook: str) -> tuple[Callable[[], None], int]:
     """Return a function that takes one SGD step, and the size of its gradients in bytes.
 
-    `hook` is a name for `wrap_in_ddp`, or ``attach TEXT`` for `pc.attach` with that text.
+    `hook` is a name for `wrap_in_ddp`.
     """
-    entry, _, text = hook.partition(" ")
     torch.manual_seed(0)
     layers = [nn.TransformerEncoderLayer(512, 8, 2048, 0.0, norm_first=True) for _ in range(8)]
-    ddp = wrap_in_ddp(nn.Sequential(*layers).to(device), "ddp" if entry == "attach" else hook)
-    batch = torch.randn(dist.get_world_size(), 16, 1, 512)[dist.get_rank()].to(device)
+    ddp = wrap_in_ddp(nn.Sequential(*layers), hook)
+    batch = torch.randn(dist.get_world_size(), 16, 1, 512)[dist.get_rank()]
     optimizer = torch.optim.SGD(ddp.parameters(), 1e-4)
-    if entry == "attach":
-        pc.attach(text, ddp, optimizer)
 
     def step() -> None:
         optimizer.zero_grad()
         ddp(batch).square().mean().backward()
         optimizer.step()
-        if device != "cpu":
-            torch.accelerator.synchronize()
 
     return step, sum(param.nbytes for param in ddp.parameters())
 
@@ -79,8 +74,8 @@ def time_in_turns(calls: Mapping[str, Callable[[], object]], repetitions: int) -
     return {name: samples[WARMUP:] for name, samples in seconds.items()}
 
 
-def time_steps(hooks: list[str], repetitions: int, device: str = "cpu") -> dict[str, list[float]]:
-    return time_in_turns({hook: build_step(hook, device)[0] for hook in hooks}, repetitions)
+def time_steps(hooks: list[str], repetitions: int) -> dict[str, list[float]]:
+    return time_in_turns({hook: build_step(hook)[0] for hook in hooks}, repetitions)
 
 
 def time_codecs(repetitions: int) -> dict[str, list[float]]:
