@@ -114,6 +114,7 @@ OTHERS = {
     "topologies": ALL,
     "transforms": 2,
     "transforms/test_bucketize.py": ALL,
+    "transforms/test_device_buckets.py": 1,
     "transforms/test_compress.py": ALL,
 }
 
@@ -130,6 +131,7 @@ OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "adapters/test_partial_residuals.py": 1,
     "adapters/test_sync_grads.py": 1,
     "adapters/test_sync_params.py": 1,
+    "benchmarks/test_gpu_report.py::test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept": 1,
     "commands/test_commands.py": 1,
     "elastic/test_guide.py": 1,
     "elastic/test_peers.py": 1,
