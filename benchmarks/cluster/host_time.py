@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import ptcollect as pc
@@ -19,6 +20,7 @@ from benchmarks import ROOT
 from benchmarks.cluster.bounds import Bound
 from benchmarks.cluster.device_cost import record_with_calls
 from benchmarks.cluster.device_counts import count_parameters
+from benchmarks.cluster.forking import run_forked
 from benchmarks.cluster.host_bounds import COUNTED_PYTHON, LIMITS, TITLES, count_host_cost, make_case
 from benchmarks.cluster.null_device import compile_device
 from benchmarks.cluster.recorded_training import STOCK_BF16, Case
@@ -61,7 +63,8 @@ def plan_host_seconds(case: Case) -> float:
 
 def count_program(case: Case) -> dict[str, Any]:
     has_plan = case.line != STOCK_BF16 and case.wrapper != "loop"
-    planned = plan_host_seconds(case) if has_plan else None
+    # Later recordings would inherit the caches that planning fills, and count a few more calls.
+    planned = run_forked(str(case), partial(plan_host_seconds, case)) if has_plan else None
     return {**count_host_cost(case, record_with_calls)._asdict(), "planned_seconds": planned}
 
 

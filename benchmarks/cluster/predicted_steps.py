@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -21,6 +22,7 @@ import ptcollect as pc
 from benchmarks.cluster.bounds import Bound
 from benchmarks.cluster.device_cost import record_with_calls
 from benchmarks.cluster.device_counts import count_parameters
+from benchmarks.cluster.forking import run_forked
 from benchmarks.cluster.recorded_training import ALONE, STOCK_BF16, Case
 from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES, TOKENS, predict_on_hosts, predict_step
 from benchmarks.harness.figures import table
@@ -80,7 +82,9 @@ def predict_setting(setting: Setting) -> dict[str, Any]:
         seconds[line] = predict_step(journal, machine, tokens)
         with_fast_host[line], with_host[line] = predict_on_hosts(journal, machine, tokens).values()
     simulated = {"seconds": seconds, "seconds_with_fast_host": with_fast_host, "seconds_with_host": with_host}
-    return {"title": setting.title, **simulated, **plan_setting(setting, with_host[ALONE])}
+    # Later recordings would inherit the caches that planning fills, and count a few more calls.
+    planned = run_forked(setting.title, partial(plan_setting, setting, with_host[ALONE]))
+    return {"title": setting.title, **simulated, **planned}
 
 
 def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
