@@ -34,10 +34,11 @@ def draw(rank, step, dtype):
 def check_adapters(rank, n):
     os.environ["GROUP_RANK"] = str(rank // 2)
     ring = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.ring_reduce())
+    branches = {"w.[0-5]": pc.chain(*ring.stages[1:]), "*": pc.chain(pc.shard(), pc.all_to_all_avg())}
     for pipeline, dtype, adapter in (
         (ring, torch.float32, "hook"),
         (pc.chain(pc.error_feedback(), ring), torch.bfloat16, "hook"),
-        (ring, torch.float32, "attach"),
+        (pc.chain(pc.bucketize(), pc.scale(2.0), pc.partition(branches)), torch.float32, "attach"),
     ):
         net, states = Net().to(dtype).to(DEVICE), None
         if adapter == "hook":

@@ -46,6 +46,9 @@ def test_the_cap_grows_with_the_square_root_of_the_tree_and_counts_16_bit_leaves
         ((), (pc.all_reduce(),)),
         ((), (pc.error_feedback(), pc.compress("int4"), pc.average())),
         ((pc.error_feedback(), pc.compress("bf16")), (pc.ring_reduce(),)),
+        ((), (pc.clip_by_global_norm(1.0), pc.scale(2.0), pc.skip_nonfinite(), pc.average())),
+        ((), (pc.piecewise({0: pc.ring_reduce(), 9: SQRT8(pc.ring_reduce())}),)),
+        ((), (pc.partition({"*": pc.all_to_all_avg()}),)),
     ],
     ids=str,
 )
@@ -67,8 +70,9 @@ def test_built_in_means_get_large_buckets_on_nccl_only(before, after):
         ((), (pc.capped_avg(),)),
         ((), (custom_mean(),)),
         ((), (Unchanged(), pc.ring_reduce())),
+        ((), (pc.partition({"w0": pc.ring_reduce(), "*": pc.compress("topk")(pc.all_to_all_avg())}),)),
     ],
-    ids=["topk", "outer topk", "eager codec", "schedule", "gather", "capped", "custom reducer", "custom transform"],
+    ids=["topk", "outer topk", "eager codec", "schedule", "gather", "capped", "reducer", "transform", "one branch"],
 )
 def test_stages_whose_results_or_memory_depend_on_buckets_keep_them(before, after):
     assert count_rounds(*before, PLAIN, *after) == count_rounds(*before, SMALL, *after)
