@@ -16,15 +16,18 @@ _REQUIRES_REGISTERED_GROUPS = torch.__version__ < "2.8"
 class PrivateP2POp(dist.P2POp):
     """A ``P2POp`` on a group that torch has not registered, and whose global ranks it therefore cannot look up."""
 
-    def __new__(cls, *_: Any) -> Any:
-        return object.__new__(cls)  # P2POp would check the tensor, which isend and irecv do again
+    is_send: bool
 
-    def __init__(self, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> None:
+    @classmethod
+    def create(cls, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> PrivateP2POp:
+        """Return the operation, without the constructor's check of `tensor`, which isend and irecv repeat."""
+        self = object.__new__(cls)
         self.op, self.tensor, self.group, self.tag = op, tensor, group, tag
         self.peer = self.group_peer = peer
         self.is_send = op is dist.distributed_c10d.isend
         if _REQUIRES_REGISTERED_GROUPS:
             self.op = partial(_post_message, "send" if self.is_send else "recv")
+        return self
 
 
 def _post_message(method: str, tensor: torch.Tensor, group: Any, tag: int, group_src: int) -> Any:
