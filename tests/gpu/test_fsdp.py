@@ -123,6 +123,9 @@ def check_skipped_step(rank, n, replicas):
     mesh = init_device_mesh(DEVICE, (replicas, n // replicas), mesh_dim_names=("replicate", "shard"))
     model = shard_model(mesh if replicas > 1 else mesh["shard"])
     handle = pc.sync_fsdp(FEEDBACK, model)
+    # The first step also empties torch's cache before NCCL connects.
+    first_waits = [wait for wait in accumulate_gradients(model, rank, 1) if "nccl_failures.py" not in wait]
+    assert len(first_waits) == COUNTS_WAITS, first_waits
     waits = accumulate_gradients(model, rank, 1)
     assert len(waits) == COUNTS_WAITS, waits
     before = copy.copy(handle.state["error_feedback"]["residual"])
@@ -135,7 +138,7 @@ def check_skipped_step(rank, n, replicas):
     accumulate_gradients(model, rank, 1)
     assert all(local(param.grad).cpu().isnan().all() for param in model.parameters())
     assert all(residual is before[name] for name, residual in handle.state["error_feedback"]["residual"].items())
-    assert (handle.metrics()["skipped"], handle.state["step"]) == (1, 2)
+    assert (handle.metrics()["skipped"], handle.state["step"]) == (1, 3)
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
