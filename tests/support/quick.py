@@ -144,6 +144,7 @@ OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "interpreters/runtime/test_transports.py": 1,
     "package/test_older_torch.py": ALL,
     "reducers/test_everyday_calls.py": 1,
+    "support/test_ranks.py::test_the_next_task_starts_while_a_thread_of_gloo_still_holds_a_tensor": 1,
 }
 
 

@@ -48,6 +48,18 @@ def ignore_old_warnings():
             warnings.filterwarnings("ignore", message)
 
 
+_kept_groups = []
+
+
+def keep_groups_alive():
+    """Keep the current process groups from being freed on an old torch, where that can deadlock.
+
+    gloo's destructor joins its workers while it holds the GIL, and a worker needs the GIL to release its last tensors.
+    """
+    if torch.__version__ < "2.13":  # the first release that is known not to hang
+        _kept_groups.extend(dist.distributed_c10d._world.pg_map)
+
+
 def add_gloo_average():
     """Give gloo the ReduceOp.AVG that FSDP2 uses. Before torch 2.9, its reduce-scatter silently sums instead."""
     for name in ("all_reduce", "reduce_scatter_tensor") if torch.__version__ < "2.9" else ():

@@ -100,3 +100,12 @@ def test_dtensor_full_tensor_avoids_the_racy_coalesced_all_gather_of_gloo(rank: 
     with torch.autograd.profiler.profile() as profile:
         assert torch.equal(sharded.full_tensor(), whole)
     assert {event.name for event in profile.function_events if event.name.startswith("c10d::")} == {"c10d::allgather_"}
+
+
+def leave_a_tensor_with_gloo(rank: int, n: int) -> None:
+    dist.all_reduce(torch.ones(1 << 24), async_op=True)
+
+
+def test_the_next_task_starts_while_a_thread_of_gloo_still_holds_a_tensor():
+    run(2, leave_a_tensor_with_gloo, new=True)
+    assert [x.item() for x in run(2, ten_times)] == [0, 10]
