@@ -22,7 +22,8 @@ from ptcollect.foundation.state.slots import Slot
 from ptcollect.foundation.state.spans import drop_values, expand_spans, has_spans, map_residuals, name_spans, read_spans
 from ptcollect.foundation.torch_internals import graph_task
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
-from ptcollect.interpreters.step.metrics import Meter
+from ptcollect.interpreters.step.meter import Meter
+from ptcollect.interpreters.step.metrics import read_totals
 from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
@@ -72,7 +73,7 @@ class Handle:
 
         Reading resets nothing and needs no communication.
         """
-        return self._meter.read(self.state)
+        return read_totals(self._meter, self.state)
 
     def reset(self) -> None:
         """Start again from a fresh state, for the parameters as they are now."""
@@ -171,7 +172,7 @@ class GradientHandle(Handle):
         return super()._init_state(map_residuals(state, stages, read_spans))
 
     def metrics(self) -> dict[str, float]:
-        return self._meter.read(self.step_state.read())
+        return read_totals(self._meter, self.step_state.read(), self.twins)
 
     def stop_watching(self) -> None:
         """Stop following backward passes and optimizer steps."""

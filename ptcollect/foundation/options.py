@@ -151,6 +151,12 @@ class Options:
     """Templates from `sync_grads` for leaves that may be missing: path -> parameter."""
     meter: Any = None
     """The `Meter` of the handle that makes the call."""
+    origin: tuple[str, Any] | None = None
+    """The name of the adapter, and the pipeline as the user gave it, for the log; None in an auxiliary call."""
+    dense_bytes: float | None = None
+    """The size of the all-reduce that the call replaces, for ``compression_ratio``; None: that of its leaves."""
+    in_side_stream: bool = False
+    """Whether computation continues in another stream, so that the time of a blocking call is not exposed."""
     on_weights: bool = False
     """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
     deferred: list[Callable[[], None]] | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import nullcontext
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -24,16 +25,23 @@ class Pending(Generic[Tree_co]):
     ({'w': tensor([2., 2.])}, True)
     """
 
-    def __init__(self, future: Future[tuple[Tree_co, State]], check: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        future: Future[tuple[Tree_co, State]],
+        check: Callable[[], None],
+        make_timer: Callable[[], Any] = nullcontext,
+    ) -> None:
         self._future = future
         self._check = check  # raises where a wait would never end
+        self._make_timer = make_timer
 
     @eager
     def wait(self) -> tuple[Tree_co, State]:
         """Block until the call completes, then return the result of `Pipeline.update` or raise its exception."""
         if not self._future.done():
             self._check()
-        return self._future.result()
+        with self._make_timer():
+            return self._future.result()
 
     def done(self) -> bool:
         """Return whether `wait` would return at once. This differs between ranks, so never base communication on it."""

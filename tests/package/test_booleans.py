@@ -87,6 +87,7 @@ CALLS = {
     "rounds": start_rounds,
     "plan": lambda **options: pc.plan(RING, "1k", world=4, link=LINK, **options).every_rank,
     "two_level": partial(pc.two_level, LINK, LINK, 2),
+    "metrics": lambda **options: set(pc.metrics(**options)),
     "reducer": declare_reducer,
     "transform": declare_transform,
     "consolidate": partial(pc.consolidate, FEEDBACK, {}),

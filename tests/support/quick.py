@@ -142,6 +142,8 @@ OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "interpreters/functional/test_all_gather.py": 1,
     "interpreters/runtime/test_private_group.py": 1,
     "interpreters/runtime/test_transports.py": 1,
+    "interpreters/step/test_exposed_time.py": 1,
+    "interpreters/step/test_gain_metrics.py::test_direct_calls_have_totals_for_the_process": 1,
     "package/test_older_torch.py": ALL,
     "reducers/test_everyday_calls.py": 1,
     "support/test_ranks.py::test_the_next_task_starts_while_a_thread_of_gloo_still_holds_a_tensor": 1,

@@ -45,9 +45,10 @@ class _Finalization:
         self._is_backward_over = True
 
     def _finalize(self, method: Callable[[], None]) -> None:
-        for each in self.passes:
-            each.run_postponed()  # a backward hook may finalize
-        method()
+        with next(iter(self.passes)).time_wait():
+            for each in self.passes:
+                each.run_postponed()  # a backward hook may finalize
+            method()
         self._close()
         for each, end_pass in self.passes.items():
             end_pass(each)

@@ -19,6 +19,7 @@ from ptcollect.foundation.state.formats import read_world_size
 from ptcollect.foundation.state.layout import Keeper, State
 from ptcollect.foundation.state.partial import complete_residuals, name_partial, read_path
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.control import Control
@@ -200,5 +201,5 @@ def average_over_shards(residuals: Leaves, names: Collection[str], unit: FSDPUni
     A residual that is missing on all ranks is left out.
     """
     tree = {name: residuals[name].reshape(-1).to(unit.device) if name in residuals else None for name in names}
-    means = DENSE(tree, group=unit.shard_group, missing="zeros") if tree else {}
+    means = run_for_adapter(DENSE, tree, None, {"group": unit.shard_group, "missing": "zeros"})[0] if tree else {}
     return {name: mean for name, mean in means.items() if mean is not None}

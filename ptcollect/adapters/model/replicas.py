@@ -35,7 +35,7 @@ BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 def compare_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
     """Raise a TreeMismatchError if the `tensors` that `pipeline` sends differ between ranks."""
     if any((routes := find_routes(pipeline, tensors, group)).values()):
-        SameEverywhere(routes).update(dict(tensors), None, group=group, donate=True)
+        run_for_adapter(SameEverywhere(routes), dict(tensors), None, {"group": group, "donate": True, "dense_bytes": 0})
 
 
 def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Group | None) -> dict[str, str]:
@@ -117,7 +117,7 @@ def combine_tensors(
     tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
     tree = tree or {"nothing": torch.empty(0, device="cpu")}
     state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
-    options = options | {"missing": "zeros", "check": "every_step", "on_weights": True}
+    options = options | {"missing": "zeros", "check": "every_step", "on_weights": True, "dense_bytes": 0}
     values, _ = run_for_adapter(pipeline, tree, state, options)
     write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
 

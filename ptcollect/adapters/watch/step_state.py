@@ -34,7 +34,7 @@ from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import extend_header, find_in_header
 from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
 from ptcollect.foundation.torch_internals import graph_task
-from ptcollect.interpreters.step.metrics import Meter
+from ptcollect.interpreters.step.meter import Meter
 from ptcollect.stages.pipeline import Pipeline
 
 SMALL_MODEL = 1 << 23

@@ -27,11 +27,12 @@ def run(
     pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], *, is_direct: bool = True
 ) -> tuple[Any, State]:
     """Run `pipeline` on `tree` synchronously, and return the result and the new state."""
+    eager_options = _mark_direct(pipeline, options) if is_direct else options
     if not ("differentiable" in options or may_be_traced()):
-        return engine.run(pipeline, tree, state, {**options, "is_direct": is_direct})
+        return engine.run(pipeline, tree, state, eager_options)
     if not _needs_tracing(tree, state, options):
         if not in_make_fx():
-            return engine.run(pipeline, tree, state, {**options, "is_direct": is_direct})
+            return engine.run(pipeline, tree, state, eager_options)
         # A single rank sends nothing, so with a constant step the tracer may look inside a call that keeps no tensors.
         is_constant = state is not None and list(state) == ["step"] and isinstance(state["step"], int)
         records = pipeline.needs_group and (not is_constant or _has_peers(options))
@@ -55,7 +56,11 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
     _refuse_make_fx(pipeline, options, "start of", "use update")
     if _needs_tracing(tree, state, options):
         raise PipelineError(f"{pipeline!r}.start: autograd and torch.func cannot follow another thread; use update")
-    return engine.start(pipeline, tree, state, {**options, "is_direct": True})
+    return engine.start(pipeline, tree, state, _mark_direct(pipeline, options))
+
+
+def _mark_direct(pipeline: Pipeline, options: Mapping[str, Any]) -> dict[str, Any]:
+    return {**options, "is_direct": True, "origin": ("direct call", pipeline)}
 
 
 def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:

@@ -212,6 +212,8 @@ class _TracedSteps(CallSteps):
             "missing": self.options.missing,
             "traced_pipeline": self.pipeline,
             "variables": self.variables,
+            "origin": ("traced call", self.pipeline),
+            "dense_bytes": 0,
         }
         with suspend_transforms():
             return engine.run(_Handshake(self.pipeline, error), tree, {"step": step}, options)[0]

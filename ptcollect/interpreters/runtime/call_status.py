@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from ptcollect.errors import PipelineError
-from ptcollect.interpreters.step.metrics import Meter
+from ptcollect.interpreters.step.meter import Meter
 
 
 @dataclasses.dataclass

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -14,24 +12,23 @@ from torch import Tensor
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.spans import list_tensors
-from ptcollect.interpreters.step.traffic import Traffic, register_traffic_counter
+from ptcollect.foundation.value import read_boolean
+from ptcollect.interpreters.step.exposed_time import read_events
+from ptcollect.interpreters.step.meter import Meter, lock, process_meter  # old pickles look for Meter here
 from ptcollect.transforms.stored_residuals import unpack_residual
 
-_lock = threading.Lock()
-_sent: Traffic = register_traffic_counter()
-_totals = {"seconds_waited": 0.0, "skipped": 0.0}
-_before = {"bytes": 0.0, **_totals}
-_latest: dict[str, Tensor] = {}
+_before = {"bytes": 0.0, "seconds_waited": 0.0, "skipped": 0.0}
 
 
 @eager
-def metrics(state: State | None = None) -> dict[str, float]:
+def metrics(state: State | None = None, *, totals: bool = False) -> dict[str, float]:
     """Return metrics for logging, which cover all pipelines of this process since the previous call.
 
     It works with every way of running a pipeline: direct calls, `sync_grads`, `overlap` and hooks.
 
     Args:
         state: the pipeline's state, such as ``handle.state``, for the residual norm; None: that norm is 0.
+        totals: return the totals since the process started and reset nothing, as a handle's ``metrics()`` does.
 
     Returns:
         A dict of this rank's values:
@@ -45,6 +42,14 @@ def metrics(state: State | None = None) -> dict[str, float]:
         - ``grad_norm``: the gradient norm before the latest `clip_by_global_norm`, if one has run. To measure it
           without clipping, use a large bound such as 1e9.
 
+        Totals also have ``residual_norm`` and these keys, each of which is absent if its value cannot be known:
+
+        - ``bytes_between_nodes``: the part of ``bytes`` that was sent to other nodes;
+        - ``compression_ratio``: the bytes of an uncompressed mean of the same tensors at every step, divided by
+          ``bytes``. On several nodes, both count only the bytes that leave the node;
+        - ``seconds_exposed``: time for which training waited for the pipeline. On a GPU, it covers the steps that the
+          device has finished.
+
     Raises:
         TypeError: `state` is not a dict or None.
 
@@ -54,53 +59,45 @@ def metrics(state: State | None = None) -> dict[str, float]:
     """
     if state is not None and not isinstance(state, dict):
         raise TypeError(f"metrics(state): expected a pipeline's state, such as hook.state, got {type(state).__name__}")
-    with _lock:
-        now = {"bytes": float(_sent.bytes), **_totals}
+    if read_boolean("metrics(totals=...)", totals):
+        return read_totals(process_meter, state or {})
+    with lock:
+        now = _read_counters(process_meter)
         since = {name: value - _before[name] for name, value in now.items()}
         _before.update(now)
-        latest = dict(_latest)
+    latest = {name: float(value) for name, value in process_meter.measured.items()}
     # Released programs compare this set of keys, so it cannot grow.
-    return {**since, "owed_norm": _residual_norm(state or {}), **{name: float(value) for name, value in latest.items()}}
+    return {**since, "owed_norm": _residual_norm(state or {}), **latest}
 
 
-@dataclass(eq=False)
-class Meter:
-    """Accumulates the traffic, wait time and other metrics of one handle's calls."""
-
-    traffic: Traffic = field(default_factory=Traffic)
-    seconds_waited: float = 0.0
-    skipped: int = 0
-    measured: dict[str, Tensor] = field(default_factory=dict)
-
-    def read(self, state: State) -> dict[str, float]:
-        """Return the totals under the keys of `metrics`, and ``residual_norm``."""
-        norm = _residual_norm(state)
-        return {
-            "bytes": float(self.traffic.bytes),
-            "seconds_waited": self.seconds_waited,
-            "skipped": float(self.skipped),
-            "residual_norm": norm,
-            "owed_norm": norm,  # its name in 0.2
-            **{name: float(value) for name, value in self.measured.items()},
-        }
-
-
-def record_wait_time(seconds: float, meter: Meter | None = None) -> None:
-    """Add `seconds` to the time spent waiting for messages, in the process's totals and in `meter`."""
-    with _lock:
-        _totals["seconds_waited"] += seconds
-        if meter is not None:
-            meter.seconds_waited += seconds
+@eager
+def read_totals(meter: Meter, state: State, copies: int = 1) -> dict[str, float]:
+    """Return the totals of `meter` under the keys of `metrics`. `copies` ranks of the node send the same gradients."""
+    norm = _residual_norm(state)
+    is_unread = meter in read_events() and not meter.seconds_exposed
+    dense, sent = meter.dense_bytes_between_nodes / copies, meter.bytes_between_nodes
+    if not dense:
+        dense, sent = meter.dense_bytes, meter.traffic.bytes
+    gains = {
+        "bytes_between_nodes": meter.bytes_between_nodes,
+        "compression_ratio": dense / sent if dense and sent else math.nan,
+        "seconds_exposed": math.nan if is_unread else meter.seconds_exposed,
+    }
+    return {
+        **_read_counters(meter),
+        "residual_norm": norm,
+        "owed_norm": norm,  # its name in 0.2
+        **{name: float(value) for name, value in meter.measured.items()},
+        **{name: value for name, value in gains.items() if not math.isnan(value)},
+    }
 
 
-def record_call_metrics(measured: Mapping[str, Tensor], meter: Meter | None = None, *, skipped: bool) -> None:
-    """Record a finished call's `measured` values and whether it was `skipped`, for the process and in `meter`."""
-    with _lock:
-        _totals["skipped"] += skipped
-        _latest.update(measured)
-        if meter is not None:
-            meter.skipped += skipped
-            meter.measured = {**meter.measured, **measured}
+def _read_counters(meter: Meter) -> dict[str, float]:
+    return {
+        "bytes": float(meter.traffic.bytes),
+        "seconds_waited": meter.seconds_waited,
+        "skipped": float(meter.skipped),
+    }
 
 
 def _residual_norm(state: State) -> float:

@@ -78,7 +78,9 @@ def traffic() -> Iterator[Traffic]:
     >>> t.bytes
     0
     """
-    counter = register_traffic_counter()
+    counter = Traffic()
+    with _lock:
+        _active.append(counter)
     try:
         yield counter
     finally:
@@ -86,16 +88,8 @@ def traffic() -> Iterator[Traffic]:
             _active[:] = [other for other in _active if other is not counter]
 
 
-def register_traffic_counter() -> Traffic:
-    """Register and return a counter of all traffic that this process sends from now on."""
-    counter = Traffic()
-    with _lock:
-        _active.append(counter)
-    return counter
-
-
 def count(request: Request[object], rank: int, size: int) -> None:
-    """Add the traffic of `request` to every active counter, such as those of open `traffic` blocks."""
+    """Add the traffic of `request` to the counters of all open `traffic` blocks."""
     with _lock:
         for counter in _active:
             counter.count(request, rank, size)

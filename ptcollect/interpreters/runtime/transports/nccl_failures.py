@@ -7,8 +7,7 @@ from contextlib import suppress
 
 import torch
 
-from ptcollect.foundation.leaves.events import is_capturing
-from ptcollect.interpreters.runtime.streams import select_device
+from ptcollect.foundation.leaves.events import is_capturing, select_device
 
 _FIXES = {
     r"out of memory|Failed to CUDA c?alloc": (

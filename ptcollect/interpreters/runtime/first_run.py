@@ -1,0 +1,59 @@
+"""The line that the ``ptcollect`` logger gives when a pipeline first runs."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+import torch
+
+from ptcollect.foundation.options import Options
+from ptcollect.interpreters.runtime.group_set import GroupSet
+from ptcollect.interpreters.runtime.streams import find_first_device
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.self_check import verdicts
+from ptcollect.stages.comm.context import position
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import list_codecs
+
+logger = logging.getLogger("ptcollect")
+
+_MAX_LINES = 16  # for each group; a loop may build another pipeline at every step
+
+
+def log_first_run(options: Options, groups: GroupSet, tree: object) -> None:
+    """Log how the user's pipeline has just run on `tree`, unless that has been done."""
+    if options.origin is None or not groups.dims or not logger.isEnabledFor(logging.INFO):
+        return
+    adapter, pipeline = options.origin
+    if (adapter, pipeline.as_typed) in groups.logged or len(groups.logged) >= _MAX_LINES:
+        return
+    ranks, nodes = position(groups.endpoint.axes)[1], groups.endpoint.nodes
+    if ranks > 1 and not nodes:  # the ranks have yet to connect, or are `Peers`, which are new in every round
+        return
+    groups.logged.add((adapter, pipeline.as_typed))
+    device = find_first_device(tree)
+    transports = {
+        group.members.backend(device) if (axis, device.type) in groups.endpoint.streamed else group.host.name
+        for axis, group in list(groups.private.items())
+        if axis in groups.dims
+    }
+    logger.info(
+        "%s is running: adapter=%s, ranks=%d, nodes=%d, transport=%s, kernels=%s",
+        pipeline.as_typed,
+        adapter,
+        ranks,
+        math.prod(len(each.ranks) for each in nodes.values()),
+        " and ".join(sorted(transports)) or "none",
+        _describe_kernels(pipeline, device) if ranks > 1 else "none",
+    )
+
+
+def _describe_kernels(pipeline: Pipeline, device: torch.device) -> str:
+    if not (codecs := list_codecs(pipeline)):
+        return "none"
+    if not (has_kernels(device) and any(codec.fused_format for codec in codecs)):
+        return "eager"
+    if device.type == "cpu":
+        return "C"
+    return "Triton" if verdicts and all(verdicts.values()) else "eager"

@@ -1,0 +1,98 @@
+"""Measures how long training waits for a pipeline: with the host's clock, or with events in the device's stream."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from time import monotonic
+from typing import Any
+
+import torch
+
+from ptcollect.foundation.leaves.events import get_current_stream, is_capturing, select_device
+from ptcollect.foundation.profiling import span
+from ptcollect.interpreters.step.meter import Meter, list_meters, lock
+
+_MAX_UNREAD = 64
+
+# The references are weak, because a backward pass that fails never stops its timer.
+_running: dict[Meter, weakref.ref[WaitTimer]] = {}
+_unread: deque[tuple[torch.device, Any, Any, list[Meter]]] = deque()
+
+
+class WaitTimer:
+    """Adds the time until `stop`, or until the end of its block, to ``seconds_exposed``. Nested waits count once."""
+
+    def __init__(self, meter: Meter | None, device: torch.device) -> None:
+        self._meters = [each for each in list_meters(meter) if each not in _running or _running[each]() is None]
+        if not self._meters:
+            return
+        self._start: Any = monotonic()
+        self._stream = None
+        if device.type not in ("cpu", "meta"):
+            self._module = torch.get_device_module(device)
+            if is_capturing():  # the replays of a graph cannot be timed
+                self._start = math.nan
+            elif hasattr(self._module, "Stream"):
+                self._stream = get_current_stream(device)
+                self._start = self._record_event()
+        for each in self._meters:
+            _running[each] = weakref.ref(self)
+        self._range = span("exposed wait")
+        self._range.__enter__()
+
+    def _record_event(self) -> Any:
+        event = self._module.Event(enable_timing=True)
+        try:
+            event.record(self._stream)
+        except RuntimeError:  # the device has failed, which the pipeline call must report to the other ranks
+            _add_seconds(math.nan, self._meters)
+        return event
+
+    def stop(self, *_: object) -> None:
+        """End the wait. A device's events are read later, by `read_events`."""
+        if not self._meters:
+            return
+        self._range.__exit__(None, None, None)
+        for each in self._meters:
+            _running.pop(each, None)
+        if self._stream is None:
+            _add_seconds(monotonic() - self._start, self._meters)
+            return
+        _unread.append((self._stream.device, self._start, self._record_event(), self._meters))
+        if len(_unread) > _MAX_UNREAD:
+            read_events()
+
+    def __enter__(self) -> None:
+        pass
+
+    __exit__ = stop
+
+
+def read_events() -> set[Meter]:
+    """Count the waits that the device has finished, without blocking. Return the meters that have further ones."""
+    with lock:
+        while _unread and not is_capturing():
+            device, start, end, meters = _unread[0]
+            try:
+                with select_device(device):
+                    if not end.query():
+                        break
+                    seconds = start.elapsed_time(end) / 1000
+            except (RuntimeError, ValueError):  # the device has failed, or its events have no time
+                seconds = math.nan
+            _add_seconds(seconds, meters)
+            _unread.popleft()
+        return {meter for *_, meters in list(_unread) for meter in meters}
+
+
+def record_unknown_wait(meter: Meter | None) -> None:
+    """Record a wait that cannot be measured, so that ``seconds_exposed`` is absent from now on."""
+    _add_seconds(math.nan, list_meters(meter))
+
+
+def _add_seconds(seconds: float, meters: list[Meter]) -> None:
+    with lock:
+        for each in meters:
+            each.seconds_exposed += seconds
