@@ -40,7 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text", type=Path, help='UTF-8 or UTF-16 text, or a .jsonl file with a "text" field')
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or folder (default: %(default)s)")
-    parser.add_argument("--sync", metavar="TEXT", help='a pipeline, or "ddp" for none (default for a new run: sqrt8)')
+    parser.add_argument("--sync", metavar="TEXT", help='a pipeline, or "off" for none (default for a new run: sqrt8)')
     parser.add_argument("--nodes", action="store_true", help="run the pipeline between machines, and DDP within each")
     parser.add_argument("--fp16", action="store_true", help="mixed precision with a GradScaler; needs a GPU")
     parser.add_argument("--output", default="finetuned", help="for checkpoints and the model (default: %(default)s)")
@@ -66,7 +66,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def build_callback(args: argparse.Namespace) -> SyncCallback | None:
     """Return the callback for --sync, or None for plain DDP."""
-    return None if args.sync == "ddp" else SyncCallback(args.sync, group="nodes" if args.nodes else None)
+    return None if args.sync in ("off", "ddp") else SyncCallback(args.sync, group="nodes" if args.nodes else None)
 
 
 def detect_encoding(data: bytes) -> str:

@@ -14,6 +14,13 @@ from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.foundation.value import read_boolean
 from ptcollect.stages.pipeline import Pipeline
 
+_PER_STEP = ("bytes", "bytes_between_nodes", "seconds_exposed")
+
+
+def is_off(pipeline: object) -> bool:
+    """Return whether `pipeline` asks for the framework's own synchronization. YAML reads a bare ``off`` as False."""
+    return pipeline is None or pipeline is False or (isinstance(pipeline, str) and pipeline.strip().lower() == "off")
+
 
 def check_options(options: dict[str, Any]) -> dict[str, Any]:
     """Return `options`, or raise now if `attach` would reject one when training starts."""
@@ -52,6 +59,18 @@ def run_averaged(
         return method(*args, **kwargs)
 
 
-def read_metrics(handle: Attachment, prefix: str = "ptcollect") -> dict[str, float]:
-    """Return the handle's metrics under the names that loggers show."""
-    return {f"{prefix}/{name}": value for name, value in handle.metrics().items()}
+class MetricsLog:
+    """Reads a handle's metrics for a logger: the totals, and the means per step since the previous log."""
+
+    def __init__(self, handle: Attachment, step: int, prefix: str = "ptcollect") -> None:
+        self._handle, self._prefix = handle, prefix
+        self._step, self._totals = step, handle.metrics()
+
+    def read(self, step: int) -> dict[str, float]:
+        """Return the metrics after `step` steps, under the names that loggers show."""
+        totals, means = self._handle.metrics(), {}
+        if step > self._step:
+            known = [name for name in _PER_STEP if name in totals and name in self._totals]
+            means = {f"{name}_per_step": (totals[name] - self._totals[name]) / (step - self._step) for name in known}
+            self._step, self._totals = step, totals
+        return {f"{self._prefix}/{name}": value for name, value in (totals | means).items()}

@@ -21,7 +21,7 @@ from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.options import LossScale
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
-from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
+from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
 from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
 from ptcollect.interpreters.runtime.process_groups import ALONE
 from ptcollect.stages.arguments import read_pipeline
@@ -59,7 +59,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
     Lightning's own: 2.6 repeats a batch when a run with ``max_steps`` resumes at the end of an epoch.
 
     Args:
-        pipeline: a pipeline, or its text for `parse`.
+        pipeline: a pipeline, or its text for `parse`. With None or ``"off"``, the callback does nothing.
         gather: True puts the state of all ranks into the checkpoint file. False has every rank write its part to the
             folder ``<checkpoint>.ptcollect``. None gathers if the trained parameters of all ranks together take at most
             256 MiB. A sharded model always uses the folder.
@@ -80,7 +80,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
 
     def __init__(
         self,
-        pipeline: Pipeline | str,
+        pipeline: Pipeline | str | Literal[False] | None,
         *,
         gather: bool | None = None,
         average_for_evaluation: bool = True,
@@ -95,7 +95,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         optimizer_state: list[str] | None = None,
         **options: Any,
     ) -> None:
-        self.pipeline = read_pipeline("SyncCallback", pipeline)
+        self.pipeline = None if is_off(pipeline) else read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``fit()``."""
         options |= {"group": group, "loss_scale": loss_scale, "check": check, "replicas": replicas, "buffers": buffers}
@@ -108,6 +108,8 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         self._step = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if self.pipeline is None:
+            return
         previous = self.handle
         if previous is not None:  # the previous fit() may have raised
             previous.remove()
@@ -129,6 +131,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         elif previous is not None and trainer.global_step == self._step:  # another fit() continues the run
             handle.load_state_dict(previous.read_whole_state())
         self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
+        self._metrics = MetricsLog(handle, self._step)
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
         has_state = self.pipeline.stateful or runs_on_weights(self.pipeline)
@@ -189,9 +192,10 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             return
         before, self._step = self._step, trainer.global_step
         every = trainer.log_every_n_steps
-        if every and self._step // every > before // every:
+        if every and self._step // every > before // every and trainer.loggers:
+            metrics = self._metrics.read(self._step)
             for logger in trainer.loggers:
-                logger.log_metrics(read_metrics(self.handle), step=self._step - 1)
+                logger.log_metrics(dict(metrics), step=self._step - 1)
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         is_last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         if 0 <= trainer.max_steps <= self._step or (is_last_epoch and is_last_batch):
@@ -211,7 +215,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
 
     def state_dict(self) -> dict[str, Any]:
         if self.handle is None:
-            return self._loaded
+            return {} if self.pipeline is None else self._loaded  # training has outdated the loaded state
         return {_IN_FOLDER: True} if self._uses_folder else self.handle.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -20,7 +20,7 @@ from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
-from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
+from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
 from ptcollect.integrations.parts import resume
 from ptcollect.integrations.trainer_checkpoints import (
     find_checkpoint,
@@ -48,14 +48,14 @@ class SyncCallback(TrainerCallback):
     starts a fresh state, if it lies in a folder that the callback has not used.
 
     Args:
-        pipeline: a pipeline, or its text for `parse`.
+        pipeline: a pipeline, or its text for `parse`. With None or ``"off"``, the callback does nothing.
         average_for_evaluation: evaluate the average of the replicas, and save it in a checkpoint of the same step. With
             a parameter pipeline that sends one uncompressed model per evaluation. False: each rank uses its own.
         **options: the keyword arguments of `attach`.
     """
 
-    def __init__(self, pipeline: Pipeline | str, *, average_for_evaluation: bool = True, **options: Any) -> None:
-        self.pipeline = read_pipeline("SyncCallback", pipeline)
+    def __init__(self, pipeline: Pipeline | str | None, *, average_for_evaluation: bool = True, **options: Any) -> None:
+        self.pipeline = None if is_off(pipeline) else read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``train()``."""
         self._options = check_options(options)
@@ -64,9 +64,12 @@ class SyncCallback(TrainerCallback):
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
         self._postponed: list[Callable[[], None]] | None = None
         """The saves that were requested between backward and the end of the step; None at other times."""
-        _resume_from_complete_checkpoints()
+        if self.pipeline is not None:
+            _resume_from_complete_checkpoints()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self.pipeline is None:
+            return
         if (call := _find_train_call()) is None:
             raise PipelineError(
                 "SyncCallback works inside Trainer.train(); in a custom loop use pc.attach(pipeline, model)"
@@ -86,6 +89,7 @@ class SyncCallback(TrainerCallback):
         )
         if checkpoint:
             resume(handle, checkpoint)
+        self._metrics = MetricsLog(handle, state.global_step)
         # Callbacks are notified of a save only after older checkpoints are deleted, and of a preemption's not at all.
         handle.on_remove(wrap_method(trainer, "_save_checkpoint", functools.partial(self._save, handle, trainer)))
         for callback in trainer.callback_handler.callbacks:
@@ -107,7 +111,7 @@ class SyncCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
         if self.handle is not None and "loss" in logs:
-            metrics = read_metrics(self.handle)
+            metrics = self._metrics.read(state.global_step)
             logs.update(metrics)
             state.log_history[-1].update(metrics)
 
@@ -180,7 +184,7 @@ def _resume_from_complete_checkpoints() -> None:
     @functools.wraps(get_last_checkpoint)
     def choose_checkpoint(folder: str) -> Any:
         callbacks = call[0].callback_handler.callbacks if (call := _find_train_call()) else ()
-        is_ours = any(isinstance(callback, SyncCallback) for callback in callbacks)
+        is_ours = any(isinstance(each, SyncCallback) and each.pipeline is not None for each in callbacks)
         return find_checkpoint(folder) if is_ours else get_last_checkpoint(folder)
 
     transformers.trainer.get_last_checkpoint = choose_checkpoint

@@ -12,6 +12,11 @@ from ptcollect.foundation.value import is_tree, refuse_function
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 
+BASELINE_ADVICE = (
+    'for a baseline, use "dense", which averages without compression, or leave ptcollect out; '
+    'SyncCallback("off") does that'
+)
+
 
 def parse_if_text(value: Any) -> Any:
     """Return the pipeline that `value` describes if it is text, and any other value unchanged."""
@@ -43,6 +48,8 @@ def read_pipeline(caller: str, pipeline: Any, second: Any = None, *, takes: str 
 
 def _suggest_pipeline(value: Any) -> str:
     """Return an error-message suffix on how to turn a codec, stage or list of stages into a pipeline, or else ""."""
+    if value is None:
+        return f"; {BASELINE_ADVICE}"
     if isinstance(value, (list, tuple)) and value and all(isinstance(each, Stage) for each in value):
         return f"; compose them: chain({', '.join(map(repr, value))})"
     feedback = "; a biased approximation also needs error_feedback() as the first stage"

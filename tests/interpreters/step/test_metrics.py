@@ -70,3 +70,9 @@ def test_simulate_leaves_the_process_metrics_unchanged():
     clipped = pc.chain(pc.ring_reduce(), pc.clip_by_global_norm(1.0))
     pc.simulate(clipped, [torch.full((3,), 7.0)] * 2)
     assert pc.metrics() == before
+
+
+@pytest.mark.parametrize(("pipeline", "error"), [(None, pc.PipelineError), ("off", ValueError), ("DDP", ValueError)])
+def test_attach_names_a_baseline_when_it_is_asked_for_one(pipeline, error):
+    with pytest.raises(error, match='for a baseline, use "dense"'):
+        pc.attach(pipeline, nn.Linear(1, 1))
