@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from time import monotonic
 from typing import Any
 
@@ -12,13 +12,15 @@ import torch
 
 from ptcollect.foundation.leaves.events import get_current_stream, is_capturing, select_device
 from ptcollect.foundation.profiling import span
+from ptcollect.foundation.torch_internals import profiling
 from ptcollect.interpreters.step.meter import Meter, list_meters, lock
 
-_MAX_UNREAD = 64
+_BATCH = 64  # waits that are read together
 
 # The references are weak, because a backward pass that fails never stops its timer.
 _running: dict[Meter, weakref.ref[WaitTimer]] = {}
-_unread: deque[tuple[torch.device, Any, Any, list[Meter]]] = deque()
+_unread: defaultdict[torch.device, deque[tuple[Any, Any, list[Meter]]]] = defaultdict(deque)
+"""The start event, the end event and the meters of each wait that has not been counted."""
 
 
 class WaitTimer:
@@ -39,8 +41,9 @@ class WaitTimer:
                 self._start = self._record_event()
         for each in self._meters:
             _running[each] = weakref.ref(self)
-        self._range = span("exposed wait")
-        self._range.__enter__()
+        self._range = span("exposed wait") if profiling() else None
+        if self._range is not None:
+            self._range.__enter__()
 
     def _record_event(self) -> Any:
         event = self._module.Event(enable_timing=True)
@@ -54,14 +57,16 @@ class WaitTimer:
         """End the wait. A device's events are read later, by `read_events`."""
         if not self._meters:
             return
-        self._range.__exit__(None, None, None)
+        if self._range is not None:
+            self._range.__exit__(None, None, None)
         for each in self._meters:
             _running.pop(each, None)
         if self._stream is None:
             _add_seconds(monotonic() - self._start, self._meters)
             return
-        _unread.append((self._stream.device, self._start, self._record_event(), self._meters))
-        if len(_unread) > _MAX_UNREAD:
+        waits = _unread[self._stream.device]
+        waits.append((self._start, self._record_event(), self._meters))
+        if len(waits) % _BATCH == 0:
             read_events()
 
     def __enter__(self) -> None:
@@ -73,18 +78,17 @@ class WaitTimer:
 def read_events() -> set[Meter]:
     """Count the waits that the device has finished, without blocking. Return the meters that have further ones."""
     with lock:
-        while _unread and not is_capturing():
-            device, start, end, meters = _unread[0]
+        for device, waits in () if is_capturing() else list(_unread.items()):
             try:
                 with select_device(device):
-                    if not end.query():
-                        break
-                    seconds = start.elapsed_time(end) / 1000
+                    while waits and waits[0][1].query():
+                        start, end, meters = waits[0]
+                        _add_seconds(start.elapsed_time(end) / 1000, meters)
+                        del waits[0]
             except (RuntimeError, ValueError):  # the device has failed, or its events have no time
-                seconds = math.nan
-            _add_seconds(seconds, meters)
-            _unread.popleft()
-        return {meter for *_, meters in list(_unread) for meter in meters}
+                while waits:
+                    _add_seconds(math.nan, waits.popleft()[2])
+        return {meter for waits in list(_unread.values()) for *_, meters in list(waits) for meter in meters}
 
 
 def record_unknown_wait(meter: Meter | None) -> None:
