@@ -47,7 +47,7 @@ def test_regularly_used_blocks_stay_pooled_even_above_the_idle_memory_limit(monk
         assert [each[:1].add_(1).item() for each in allocate_results()] == [call + 1] * 3  # a new block holds zeros
 
 
-@pytest.mark.parametrize("later_sizes", [[1], [2] * 5], ids=["the pool grows", "smaller calls follow"])
+@pytest.mark.parametrize("later_sizes", [[1], [2] * 6], ids=["the pool grows", "smaller calls follow"])
 def test_blocks_that_are_no_longer_needed_are_released(monkeypatch, later_sizes):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
     monkeypatch.setattr(pool, "PATIENCE", 5)
@@ -62,3 +62,30 @@ def test_blocks_freed_after_releasing_the_pool_are_not_reused():
     pool.release_idle_blocks()
     del buffer
     assert not pool.allocate(NUMEL, torch.float32, CPU).any()
+
+
+LARGE_CALL = [2, 3, 4]
+
+
+def count_new_blocks(sizes):
+    return sum(each[:1].add_(1).item() == 1 for each in allocate_results(sizes))  # a new block holds zeros
+
+
+def test_the_blocks_of_a_large_call_are_released_after_some_small_calls(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
+    count_new_blocks([1, *LARGE_CALL])
+    assert sum(count_new_blocks([1]) for _ in range(50)) == 0
+    assert pool._pool.count_idle_bytes() <= 5 << 20
+
+
+@pytest.mark.parametrize(("small_calls", "reallocated"), [(8, 0), (50, 2)])
+def test_a_loop_of_large_and_small_calls_loses_its_blocks_at_most_once(monkeypatch, small_calls, reallocated):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 5 << 20)
+    count_new_blocks([1, *LARGE_CALL])
+    loop = [*[[1]] * small_calls, LARGE_CALL]
+    assert [sum(map(count_new_blocks, loop)) for _ in range(4)] == [reallocated, 0, 0, 0]
+
+
+def test_a_call_with_many_buckets_reuses_all_its_blocks(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 48 << 20)
+    assert [count_new_blocks([1] * 48 + [2] * 24) for _ in range(3)] == [72, 0, 0]
