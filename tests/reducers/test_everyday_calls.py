@@ -221,3 +221,11 @@ def test_gloo_exchanges_go_through_batch_isend_irecv(rank, n):
             assert reducer(torch.full((300,), 3.0 * rank), group=group, check="off").tolist() == [3] * 300
         ops = [op for call in start.call_args_list for op in call.args[0]]
         assert sum(op.tensor.nbytes for op in ops if op.is_send) == 1200 * 2 * (n - 1) // n
+
+
+@on_ranks(2, text=["dense", "sqrt8", "int8"])
+def test_a_bucket_of_float16_leaves_is_averaged_under_bfloat16_autocast(rank, n, text):
+    pipeline, leaves = pc.parse(text), [torch.full((size,), 1.0 + rank, dtype=torch.float16) for size in (3, 5)]
+    with torch.autocast("cpu", torch.bfloat16):
+        means, _ = pipeline.update(leaves, pipeline.init(leaves))
+    torch.testing.assert_close(means, [torch.full_like(leaf, 1.5) for leaf in leaves])

@@ -77,7 +77,8 @@ def all_gather(
     options = RunOptions(group=group)
     if differentiable is not None:
         options["differentiable"] = differentiable
-    gathered = _concatenate_ranks(tree, axis, options) if tiled else StackRanks(axis)(tree, **options)
+    with torch.autocast("cpu", enabled=False):  # its `cat` and `stack` reject the other 16-bit dtype
+        gathered = _concatenate_ranks(tree, axis, options) if tiled else StackRanks(axis)(tree, **options)
     restore_batch_sizes(gathered, tree, tiled=tiled)
     return gathered
 
@@ -203,7 +204,8 @@ class SumScatter(Pipeline):
     async def _scatter_bucket(self, leaves: Leaves, context: Context) -> Leaves:
         ranks = context.axes[context.axis(self.axis, self.name)].size
         sizes = [leaf.numel() // ranks for leaf in leaves.values()]
-        flat = torch.cat([leaf.unsqueeze(-1).flatten(1) for leaf in leaves.values()], dim=1).view(-1)
+        with torch.autocast("cpu", enabled=False):  # backward may run under autocast too
+            flat = torch.cat([leaf.unsqueeze(-1).flatten(1) for leaf in leaves.values()], dim=1).view(-1)
         if ranks > 1 and flat.numel():
             comm = comm_for(BucketSpec(next(iter(leaves)), tuple(leaves), sizes), flat, context, self.axis, self.name)
             if flat.dtype == comm.dtype:

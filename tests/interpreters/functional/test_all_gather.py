@@ -132,3 +132,18 @@ def test_a_lazy_stack_is_gathered_item_by_item(rank, n):
 
     agents = lazy_stack([TensorDict({"x": torch.tensor([10 * rank + index])}, [1]) for index in range(3)])
     assert pc.all_gather(TensorDict({"agents": agents}, [3]))["agents"][2]["x"].tolist() == [[2], [12]]
+
+
+@on_ranks(2, tiled=[False, True])
+def test_float16_leaves_are_gathered_under_bfloat16_autocast(rank, n, tiled):
+    leaves = [torch.full((1 + sender * tiled, 2), 1.0 + sender, dtype=torch.float16) for sender in range(n)]
+    batch, own = torch.arange(6.0).view(2, 3).half(), leaves[rank].clone().requires_grad_()
+    with torch.autocast("cpu", torch.bfloat16):
+        gathered = pc.all_gather(leaves[rank], tiled=tiled)
+        total = pc.all_gather(own, tiled=tiled, differentiable=True).sum()
+        virtual = pc.vmap(lambda row: pc.all_gather(row, tiled=tiled))(batch)
+    with torch.autocast("cpu", torch.bfloat16, enabled=not tiled):  # torch's own backward of unbind fails there
+        total.backward()
+    torch.testing.assert_close(gathered, torch.cat(leaves) if tiled else torch.stack(leaves))
+    torch.testing.assert_close(own.grad, torch.full_like(own, n))
+    torch.testing.assert_close(virtual[0], batch.flatten() if tiled else batch)
