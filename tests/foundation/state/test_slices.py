@@ -353,3 +353,18 @@ def test_a_folder_of_consolidated_slices_loads_through_one_file(rank, n, tmp_pat
     dcp_to_torch_save(tmp_path, file)
     handle.load_state_dict(torch.load(file)["sync"])
     assert_close([run.train([2, 3]).end()], Reference(2, 2).train(range(4)).own)
+
+
+@on_ranks(4, way=(*WAYS, "own files"))
+@pretend_large
+def test_diloco_with_shard_is_sliced_and_loads_the_whole_state_that_0_7_saved(rank, n, way):
+    pipeline = NESTEROV.replace("average()", "shard(), all_to_all_avg()")
+    with share_folder() as folder:
+        with mock.patch.object(step_state, "SMALL_MODEL", 1 << 30):  # 0.7 did not slice this chain
+            run = Run(pipeline).train(range(3))
+            load = save(way, run.handle, folder)
+            run.end()
+        resumed = Run(pipeline)
+        load(resumed.handle)
+        assert resumed.is_sliced
+        assert_close([resumed.train(range(3, 6)).end()], Reference(2, 2).train(range(6)).own)
