@@ -131,3 +131,39 @@ def test_scheduled_compress_supports_repr_equality_and_pickle():
 def test_invalid_codec_schedules_raise(build, message):
     with pytest.raises(pc.PipelineError, match=message):
         pc.simulate(build(), draw(0))
+
+
+@on_ranks(2)
+def test_ranks_whose_schedules_choose_different_codecs_raise(rank, n):
+    by_rank = pc.compress(lambda step: "int8" if step < 2 + rank else "sqrt8")
+    first_mismatches = {
+        pc.chain(BUCKETS, by_rank, MEAN): 2,
+        pc.piecewise({0: MEAN, 2: pc.chain(by_rank, MEAN)}): 2,
+        pc.chain(pc.local_sgd(2), by_rank, MEAN): 5,
+        pc.chain(pc.diloco(3), by_rank, MEAN): 8,
+    }
+    for pipeline, steps in first_mismatches.items():
+        state = pipeline.init(draw(0)[0])
+        for step in range(steps):
+            _, state = pipeline.update(draw(step)[rank], state)
+        with pytest.raises(pc.TreeMismatchError, match=r"codecs from a schedule.*Sqrt8.*Int8"):
+            pipeline.update(draw(steps)[rank], state)
+
+
+def test_the_consistency_check_does_not_call_a_schedule_outside_its_piece_or_rounds():
+    steps = set()
+    recording = pc.compress(lambda step: steps.add(step) or "int8")
+    pipeline, states = pc.piecewise({0: MEAN, 4: pc.chain(pc.local_sgd(2), recording, MEAN), 8: MEAN}), None
+    for step in range(10):
+        states = pc.simulate(pipeline, draw(step), states).states
+    assert steps == {2, 3}
+
+
+def test_a_schedule_may_be_undefined_at_steps_that_a_custom_transform_does_not_pass_on():
+    class Restart(pc.Transform):
+        async def update(self, inner, tree, state, context):
+            mean, inner_state = await inner.apply(tree, state["inner"], context.replace(step=0))
+            return mean, {"inner": inner_state}
+
+    run = pc.simulate(pc.chain(Restart(), SCHEDULED, MEAN), draw(0), [{"step": 100}] * 4)
+    assert_close(run.trees[0]["b"], stack(draw(0))["b"].mean(0), rtol=0, atol=2e-3)
