@@ -1,4 +1,4 @@
-"""Check what a custom transform passes to the built-in transforms inside it."""
+"""Check what a custom transform passes to the built-in stages inside it, and how it treats its state."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from typing import Any, NamedTuple
 
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.leaves.traced import split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates, State
+from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
@@ -34,6 +36,27 @@ def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: C
         _check_codec(stage, context)
     elif stage.stateful and not stage.engine_hints.packs_state:
         _check_shapes(stage, tree, states[0], context)
+
+
+def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, context: Context) -> StageStates:
+    """Return the `states` of a built-in stage, with initial entries for leaves that a custom transform has added."""
+    stage = pipeline.wrapper or pipeline
+    if context.structure is None or not stage.stateful or stage.name in ("momentum", "skip_nonfinite"):
+        return states  # these pass on a leaf that has no state
+    known = set(context.structure.paths)
+    added = {path: leaf for path, leaf in tree.items() if path not in known}
+    try:
+        return pipeline.follow(states, added) if added else states
+    except PipelineError as error:
+        raise PipelineError(
+            f"a custom transform adds leaf {', '.join(map(repr, added))}, for which {stage!r} has no matching state; "
+            "send it with await context.all_reduce(x), or subclass Transform, and in init, pass it to inner.begin"
+        ) from error
+
+
+def list_versions(state: State) -> list[tuple[int, int]]:
+    """Return the identity and version counter of each tensor in `state`. Inference tensors have no counter."""
+    return [(id(x), 0 if x.is_inference() else tensor_version(x)) for x in split_tensors(state)[0]]
 
 
 def _check_codec(compress: Any, context: Context) -> None:

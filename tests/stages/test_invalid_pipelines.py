@@ -194,3 +194,14 @@ def test_stateless_function_that_changes_the_tree_layout_raises_with_its_line():
         for pipeline in (pc.stateless(function), pc.chain(RING, pc.stateless(function))):
             with pytest.raises(pc.PipelineError, match=all_of(function.__name__, *parts) + f".*{lines_of(function)}"):
                 pc.simulate(pipeline, [GRADS] * 2)
+
+
+@pytest.mark.parametrize("stage", [pc.bucketize(), pc.chain(pc.bucketize(), pc.compress("sqrt8"))], ids=repr)
+def test_calling_a_transform_with_options_names_the_missing_reducer(stage):
+    for grad in (torch.ones(2), None):
+        with pytest.raises(pc.PipelineError, match="has no reducer"):
+            stage({"w": grad}, missing="zeros")
+    with pytest.raises(TypeError, match="pass missing= when you call"):
+        stage(pc.average(), missing="zeros")
+    with pytest.raises(TypeError, match="without a reducer"):
+        stage.init({"w": torch.ones(2)})

@@ -170,6 +170,12 @@ def sorted_paths(paths: Iterable[str]) -> list[str]:
     return sorted(paths, key=natural_order)
 
 
+def sort_leaves(tree: Leaves) -> Leaves:
+    """Return the leaves of `tree` in natural order; `tree` itself if it has that order."""
+    paths = sorted(tree, key=lambda path: natural_order(str(path)))  # a custom stage may use other keys
+    return tree if paths == list(tree) else {path: tree[path] for path in paths}
+
+
 @functools.lru_cache(maxsize=256)
 def _layout(spec: optree.PyTreeSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the leaf paths of `spec` twice: in natural order, which ignores insertion order, and in optree's order."""

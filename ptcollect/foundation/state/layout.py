@@ -177,6 +177,9 @@ def merge_partition_states(kept: Any, after: Sequence[tuple[Collection[str], Any
                 having = [(paths, new[key]) for paths, new in changed if key in new]
                 own = [] if isinstance(value, dict) else [part for part in having if key in part[0]]
                 out[key] = merge_partition_states(value, own or having)
+        for _, new in changed:
+            if len(new) > len(kept):  # a custom transform has added leaves
+                out |= {key: value for key, value in new.items() if key not in out}
         return out
     if isinstance(kept, tuple) and changed:
         return tuple(

@@ -81,6 +81,7 @@ class TracedContext(Context):
         sizes = {name: Axis(0, axis.size) for name, axis in self.axes.items()}  # a batched rank must not outlive vmap
         plain = Context(sizes, self.step, self.structure, self.wire, common=self.common)
         plain.shows_overflow = self.shows_overflow
+        plain._has_custom_code = self._has_custom_code
         operation = TracedCall(stage, tuple(tree), plain, self.options, self.call_number, layout, is_dry=self.is_dry)
         results = run_collective(operation, self.virtual_rank, [*tree.values(), *state_tensors])
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])

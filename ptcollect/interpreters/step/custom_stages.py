@@ -37,6 +37,7 @@ def watch_inputs(
 
     This also sets up `context`. The inputs of a rank whose `weight` is 0 are ignored.
     """
+    context._has_custom_code = True
     if not pipeline.stateful:
         watch_step(context, partial(_warn_of_constant_step, pipeline))
     if pipeline.may_store_nan and (is_traced or any(isinstance(each, Pipeline) for each in pipeline.keepers)):
