@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import cast_saturating
+from ptcollect.codecs.cast import SATURATED, cast_saturating
 from ptcollect.foundation.leaves.dtypes import has_fractions, wide_dtype
-from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.leaves.tree import Leaves, sort_leaves
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.factory import Reducer
@@ -72,7 +72,8 @@ class _BatchedReducer(Reducer):
             self.factory.check(options, n)
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
         pad = self._choose_padding(context)
-        for spec in context.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, context.streamed):
+        ordered = sort_leaves(tree) if context._has_custom_code else tree
+        for spec in context.wire.buckets({path: leaf[0] for path, leaf in ordered.items()}, alone, context.streamed):
             like = tree[spec.paths[0]]
             padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
             inside = comm_for(spec, like, context, self.axis, self.name, padding)
@@ -96,6 +97,8 @@ class _BatchedReducer(Reducer):
             if residuals is not None and residuals.records_rounding and like.dtype in HALVES:
                 wide, result = result, cast_saturating(result, like.dtype)
                 rows += wide - result
+            elif context.codec is not None and like.dtype in SATURATED:
+                result = cast_saturating(result, like.dtype)
             for path, part in zip(spec.paths, split(result), strict=True):
                 results[path] = _spread(part.to(like.dtype), n, part.shape[-1:]).view_as(tree[path])
             if residuals is not None and like.is_floating_point():
