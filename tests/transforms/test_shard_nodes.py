@@ -27,7 +27,7 @@ async def gathered_mean(x, comm):
 
 @dataclass(frozen=True, repr=False)
 class AddRankSum(pc.Transform):
-    leafwise = consensus = True
+    leafwise = elementwise = consensus = True
 
     async def update(self, inner, tree, state, context):
         total = await context.all_reduce(torch.tensor(10.0**context.rank))
