@@ -1,0 +1,1 @@
+"""The metrics that a job reports, compared with independent measurements."""
