@@ -81,7 +81,7 @@ class SleepingLayer(nn.Linear):
 
     def forward(self, x: Tensor) -> Tensor:
         output = super().forward(x)
-        output.register_hook(lambda _: time.sleep(self._seconds))
+        output.register_hook(lambda _: time.sleep(self._seconds))  # type: ignore[no-untyped-call]
         return output
 
 

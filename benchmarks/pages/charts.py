@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
@@ -12,7 +13,7 @@ from benchmarks.harness.hooks import RIVALS, read_results
 from benchmarks.pages.names import LINK_TITLES, name_contender
 from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
-STYLE = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
+STYLE: dict[Any, Any] = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
 LINES = {
     "ddp": ("#212121", "o"),
     "fp16": ("#616161", "s"),
