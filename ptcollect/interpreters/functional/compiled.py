@@ -187,8 +187,8 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
     # `make_fx` can vary these two only as tensors.
     numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
     step = {"step": int(state["step"])} if "step" in state else {}
-    options = options | numbers | {"group": group, "origin": ("compiled call", pipeline)}
-    tree, after = engine.run(pipeline, tree, (state | step) or None, options)
+    run_options = options | numbers | {"group": group, "origin": ("compiled call", pipeline)}
+    tree, after = engine.run(pipeline, tree, (state | step) or None, run_options)
     # `record` advances the step and names the owner.
     stages = {name: value for name, value in drop_owner(after).items() if name != "step"}
     outputs: Any = tree, state | stages, options
