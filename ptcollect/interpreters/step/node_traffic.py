@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.interpreters.step.agreement import Endpoint
-from ptcollect.interpreters.step.meter import Meter, list_meters, lock, process_meter
+from ptcollect.interpreters.step.meter import Meter, list_meters, lock
+from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.nodes import Nodes
@@ -20,25 +21,25 @@ from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 def record_request(
     request: Request[object], endpoint: Endpoint, axis: str | None, meter: Meter | None, *, in_stream: bool
 ) -> None:
-    """Count the payload of `request`. `in_stream` says whether a backend such as NCCL runs it."""
+    """Count `request`, which carries payload. `in_stream` says whether a backend such as NCCL runs it."""
     rank, size = endpoint.axes[axis]
-    with lock:
-        before = process_meter.traffic.bytes
-        process_meter.traffic.count(request, rank, size)
-        if not (sent := process_meter.traffic.bytes - before):
-            return
-        if axis not in endpoint.nodes:
-            remote = math.nan
-        elif isinstance(request, Exchange):
-            local = endpoint.nodes[axis].list_within(rank)
-            remote = sum([request.send[peer].data.nbytes for peer in request.send if peer not in local])
-        else:
+    nodes = endpoint.nodes.get(axis)
+    sent, remote = 0, math.nan if nodes is None else 0.0
+    if isinstance(request, Exchange):
+        local = () if nodes is None else nodes.list_within(rank)
+        for peer in request.send:
+            sent += (nbytes := request.send[peer].data.nbytes)
+            remote += 0 if peer in local else nbytes
+    else:
+        traffic = Traffic()
+        traffic.count(request, rank, size)
+        if (sent := traffic.bytes) and nodes is not None:
             kind, ranks = (request.kind, request.ranks) if isinstance(request, Collective) else ("all_reduce", ())
-            remote = sent * _compute_remote_share(endpoint.nodes[axis], rank, kind, ranks or range(size), in_stream)
-        process_meter.bytes_between_nodes += remote
-        if meter is not None:
-            meter.traffic.bytes += sent
-            meter.bytes_between_nodes += remote
+            remote = sent * _compute_remote_share(nodes, rank, kind, ranks or range(size), in_stream)
+    with lock:
+        for each in list_meters(meter):
+            each.traffic.bytes += sent
+            each.bytes_between_nodes += remote
 
 
 @functools.lru_cache(maxsize=256)
@@ -57,7 +58,8 @@ def measure_dense_means(
 ) -> dict[tuple[str | None, ...], float]:
     """Return the bytes that a mean of `leaves` at every step since the last round would take in, by its mesh dims."""
     steps = 1
-    while steps <= context.step and pipeline.quiet(context.step - steps):
+    may_have_local_steps = pipeline.works_on == "parameters" or pipeline.has_custom_code
+    while may_have_local_steps and steps <= context.step and pipeline.quiet(context.step - steps):
         steps += 1
     sizes = {path: leaf.nbytes for path, leaf in leaves.items()}
     if (twins := context.twins) is not None:

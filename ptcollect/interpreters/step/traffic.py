@@ -90,6 +90,7 @@ def traffic() -> Iterator[Traffic]:
 
 def count(request: Request[object], rank: int, size: int) -> None:
     """Add the traffic of `request` to the counters of all open `traffic` blocks."""
-    with _lock:
-        for counter in _active:
-            counter.count(request, rank, size)
+    if _active:
+        with _lock:
+            for counter in _active:
+                counter.count(request, rank, size)
