@@ -8,6 +8,7 @@ nav:
       - Existing jobs: jobs.md
       - Concepts: concepts.md
       - Which pipeline?: choosing.md
+      - Is it helping?: helping.md
   - Guides:
       - Training: training.md
       - Frameworks: frameworks.md
