@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.traced import split_tensors
-from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.leaves.tree import Leaves, sort_leaves
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.stages.comm.context import Context
@@ -52,6 +52,19 @@ def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, con
             f"a custom transform adds leaf {', '.join(map(repr, added))}, for which {stage!r} has no matching state; "
             "send it with await context.all_reduce(x), or subclass Transform, and in init, pass it to inner.begin"
         ) from error
+
+
+def check_leaf_order(stage: Stage, tree: Leaves, context: Context) -> None:
+    """Warn if the custom transform `stage` gets leaves that another has reordered, and not just added to."""
+    known = set(context.structure.paths if context.structure else ())
+    original = {path: leaf for path, leaf in tree.items() if path in known}
+    if sort_leaves(original) is not original:
+        warn_caller(
+            f"{stage!r} gets its leaves in an order that an earlier custom stage has changed. If that order differs "
+            "between ranks, as that of a set does, and this stage joins leaves by position, its result is wrong; pass "
+            "the leaves on in the order of tree, or declare leafwise=True",
+            RuntimeWarning,
+        )
 
 
 def list_versions(state: State) -> list[tuple[int, int]]:

@@ -26,13 +26,19 @@ async def double(tree, reduce):
 def test_a_stage_that_needs_whole_leaves_warns_and_fails_check_pipeline(shard, reducer, axes):
     with pytest.warns(RuntimeWarning, match=r"normalize\(\) inside shard.*write chain\(normalize\(\), shard"):
         pipeline = pc.chain(shard, normalize(), reducer)
-    with pytest.raises(AssertionError, match=r"normalize\(\) needs whole leaves"):
+    with pytest.raises(AssertionError, match=r"normalize\(\) looks at other elements; move it before `shard`"):
         pc.testing.check_pipeline(pipeline, axes=axes)
 
 
-def test_an_undeclared_elementwise_stage_warns_but_passes_check_pipeline():
+async def add_noise(tree, reduce):
+    noise = {path: torch.rand(grad.shape, generator=torch.Generator().manual_seed(0)) for path, grad in tree.items()}
+    return await reduce({path: grad + noise[path].to(grad) for path, grad in tree.items()})
+
+
+@pytest.mark.parametrize("function", [double, add_noise])
+def test_an_undeclared_elementwise_stage_warns_but_passes_check_pipeline(function):
     with pytest.warns(RuntimeWarning, match="elementwise=True"):
-        pipeline = pc.chain(pc.shard(), pc.transform(consensus=True, leafwise=True)(double)(), MEAN)
+        pipeline = pc.chain(pc.shard(), pc.transform(consensus=True, leafwise=True, traceable=False)(function)(), MEAN)
     pc.testing.check_pipeline(pipeline)
 
 

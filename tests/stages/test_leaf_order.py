@@ -68,12 +68,32 @@ class RotatingMap(pc.Pipeline):
     [rotate_inputs(), RotateInputs(), RotateIntoOwnReducer(), RotatingMap(), rotate_results()(MEAN)],
     ids=repr,
 )
-@pytest.mark.parametrize(
-    "rest", [pc.ring_reduce(), MEAN, pc.chain(pc.shard(), pc.average()), pc.chain(average_stack(), MEAN)], ids=repr
-)
+@pytest.mark.parametrize("rest", [pc.ring_reduce(), MEAN, pc.chain(pc.shard(), pc.average())], ids=repr)
 def test_leaves_in_a_different_order_on_each_rank_are_averaged_by_path(front, rest):
     trees = draw_trees(4)
     assert_close(pc.simulate(pc.chain(front, rest), trees, nodes=2).trees, [compute_mean(trees)] * 4)
+
+
+@pytest.mark.parametrize("front", [RotatingMap(), rotate_results()(MEAN)], ids=repr)
+def test_a_stage_that_joins_the_results_of_another_gets_them_sorted(front):
+    trees = draw_trees(4)
+    assert_close(pc.simulate(pc.chain(front, average_stack(), MEAN), trees).trees, [compute_mean(trees)] * 4)
+
+
+@pytest.mark.parametrize("front", [rotate_inputs(), RotateInputs()], ids=repr)
+def test_a_nested_custom_stage_keeps_the_order_of_its_caller_with_a_warning(front):
+    first_paths = set()
+
+    @pc.transform(consensus=True)
+    async def note_first(tree, reduce):
+        first_paths.add(next(iter(tree)))
+        return await reduce(tree)
+
+    trees = draw_trees(2)
+    with pytest.warns(RuntimeWarning, match=r"note_first\(\) gets its leaves in an order"):
+        results = pc.simulate(pc.chain(front, pc.bucketize(), note_first(), pc.average()), trees).trees
+    assert first_paths == {"layer0", "layer1"}
+    assert_close(results, [compute_mean(trees)] * 2)
 
 
 def test_clipping_after_reordered_results_is_bitwise_identical_on_all_ranks():
