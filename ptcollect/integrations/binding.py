@@ -64,13 +64,16 @@ class MetricsLog:
 
     def __init__(self, handle: Attachment, step: int, prefix: str = "ptcollect") -> None:
         self._handle, self._prefix = handle, prefix
-        self._step, self._totals = step, handle.metrics()
+        totals = handle.metrics()
+        self._logged = {name: (step, totals.get(name, 0.0)) for name in _PER_STEP}
 
     def read(self, step: int) -> dict[str, float]:
         """Return the metrics after `step` steps, under the names that loggers show."""
+        is_lagging = self._handle._has_unread_waits()
         totals, means = self._handle.metrics(), {}
-        if step > self._step:
-            known = [name for name in _PER_STEP if name in totals and name in self._totals]
-            means = {f"{name}_per_step": (totals[name] - self._totals[name]) / (step - self._step) for name in known}
-            self._step, self._totals = step, totals
+        for name, (logged_step, logged_total) in self._logged.items():
+            is_unread = is_lagging and name == "seconds_exposed" and totals.get(name) == logged_total
+            if step > logged_step and name in totals and not is_unread:
+                means[f"{name}_per_step"] = (totals[name] - logged_total) / (step - logged_step)
+                self._logged[name] = step, totals[name]
         return {f"{self._prefix}/{name}": value for name, value in (totals | means).items()}

@@ -6,7 +6,11 @@ import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.integrations.binding import MetricsLog
+from ptcollect.interpreters.runtime.transfers import Transfer
+from ptcollect.interpreters.step import exposed_time
 from ptcollect.interpreters.step.exposed_time import WaitTimer
+from ptcollect.stages.comm.nonfinite import NonFinite
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, read_counters
 from tests.cuda.training import WIDTH, attach_to_new_model, build_model, compute_loss, make_batch, train
@@ -54,6 +58,48 @@ def check_waits(rank, n, adapter):
 @pytest.mark.parametrize("adapter", ["loop", "hook", "plain", "fsdp"])
 def test_events_enclose_the_waits_of_the_compute_stream_without_a_host_wait(adapter):
     run_on_gpus(2, check_waits, environment=LAGGING, adapter=adapter)
+
+
+def check_host_waits(rank, n, adapter):
+    model, optimizer, handle = attach_to_new_model(adapter, "int8")
+    train(model, optimizer, range(2))
+    timed = {"peer": [], "device": []}
+
+    def watch(owner, name, waits):
+        method = getattr(owner, name)
+
+        def note_wait(self):
+            if not getattr(self, "in_stream", False):
+                waits.append(handle._handle._meter in exposed_time._running)
+            return method(self)
+
+        return mock.patch.object(owner, name, note_wait)
+
+    with watch(Transfer, "wait", timed["peer"]), watch(NonFinite, "found", timed["device"]):
+        train(model, optimizer, range(1))
+    assert set(timed["peer"]) == set(timed["device"]) == {True}, timed
+
+
+@pytest.mark.parametrize("adapter", ["ddp", "plain", "fsdp", "hsdp"])
+def test_waits_of_the_host_for_a_peer_and_for_the_overflow_flag_are_timed(adapter):
+    run_on_gpus(4 if adapter == "hsdp" else 2, check_host_waits, environment=EAGER, adapter=adapter)
+
+
+def check_lagging_log(rank, n):
+    model, optimizer, handle = attach_to_new_model("plain", "dense")
+    train(model, optimizer, range(2))
+    batch = make_batch(rank, 0).cuda()
+    torch.cuda.synchronize()
+    log, before = MetricsLog(handle, 2), handle.metrics()["seconds_exposed"]
+    compute_loss(model, batch).backward()
+    assert "ptcollect/seconds_exposed_per_step" not in log.read(3)
+    compute_loss(model, batch).backward()
+    torch.cuda.synchronize()
+    assert log.read(4)["ptcollect/seconds_exposed_per_step"] == (handle.metrics()["seconds_exposed"] - before) / 2
+
+
+def test_a_log_omits_the_wait_of_a_step_that_the_device_has_not_finished():
+    run_on_gpus(2, check_lagging_log, environment=LAGGING)
 
 
 def check_unfinished_step(rank, n):

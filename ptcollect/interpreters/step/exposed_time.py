@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import defaultdict, deque
+from contextlib import AbstractContextManager, nullcontext
 from time import monotonic
 from typing import Any
 
@@ -73,6 +74,14 @@ class WaitTimer:
         pass
 
     __exit__ = stop
+
+
+def time_launch(meter: Meter, device: torch.device) -> AbstractContextManager[None]:
+    """Time the start or the end of a call within backward, where the host may wait for its peers or for `device`.
+
+    For CPU tensors, those waits are on the communication thread.
+    """
+    return nullcontext() if device.type == "cpu" else WaitTimer(meter, device)
 
 
 def read_events() -> set[Meter]:
