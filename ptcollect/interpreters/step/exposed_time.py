@@ -34,7 +34,7 @@ class WaitTimer:
         self._start: Any = monotonic()
         self._stream = None
         if device.type not in ("cpu", "meta"):
-            self._module = torch.get_device_module(device)
+            self._module: Any = getattr(torch, device.type, None)  # some devices, such as lazy, have none
             if is_capturing():  # the replays of a graph cannot be timed
                 self._start = math.nan
             elif hasattr(self._module, "Stream"):
