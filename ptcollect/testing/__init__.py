@@ -62,7 +62,7 @@ def check_pipeline(
     ...     return x
     >>> pc.testing.check_pipeline(keeps_own())  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    AssertionError: keeps_own() breaks the law of agreement...
+    AssertionError: keeps_own() failed the check for agreement...
     """
     pipeline = read_pipeline("check_pipeline", pipeline, takes="pipeline")
     ranks = whole_number("check_pipeline(ranks=...)", _count_ranks(ranks, axes, nodes), least=2)

@@ -67,7 +67,7 @@ class Trial:
     def require(self, holds: object, law: str, complaint: str) -> None:
         if not holds:
             ranks = f"{self.ranks} ranks" if self.nodes is None else f"{self.ranks} ranks with nodes={self.nodes}"
-            raise AssertionError(f"{self.pipeline.as_typed} breaks the law of {law} on {ranks}: {complaint}")
+            raise AssertionError(f"{self.pipeline.as_typed} failed the check for {law} on {ranks}: {complaint}")
 
     def require_equal(self, one: Any, other: Any, law: str, complaint: str) -> None:
         place = _find_difference(one, other)
@@ -82,7 +82,13 @@ class Trial:
         shared = _find_storages(run.states) & _find_storages((trees, run.trees))
         self.require(not shared, "purity", "the state shares memory with a tree that the caller may change; clone it")
         again = self.simulate(trees, states)
-        self.require_equal(_outputs(run), _outputs(again), "determinism", "a second run differs; keep it in the state")
+        self.require_equal(
+            _outputs(run),
+            _outputs(again),
+            "determinism",
+            "a second run with the same inputs gave a different result; keep everything that changes between calls in "
+            "the pipeline state",
+        )
         return run
 
     def check_agreement(self, run: Simulation, step: int) -> None:
@@ -96,7 +102,7 @@ class Trial:
         for rank in range(1, self.ranks):
             if pipeline.consensus and averages_all:
                 one, other = (select_floating(flatten(run.trees[index])[0]) for index in (0, rank))
-                complaint = f"ranks 0 and {rank} differ in step {step}; if that is meant, declare consensus=False"
+                complaint = f"ranks 0 and {rank} differ in step {step}; if that is intended, declare consensus=False"
                 self.require_equal(one, other, "agreement", complaint)
             shared = [common_part(run.states[index], keepers) for index in (0, rank)]
             complaint = f'the states of ranks 0 and {rank} differ, though `merges` says "same"'
@@ -114,12 +120,21 @@ class Trial:
             checkpoint = None
         self.require(checkpoint, "exact resume", "the state is not plain data; keep only dicts, tensors and numbers")
         resumed = self.simulate(trees, [checkpoint] * self.ranks)
-        self.require_equal(_outputs(run), _outputs(resumed), "exact resume", "a resumed run differs; check `merges`")
+        self.require_equal(
+            _outputs(run),
+            _outputs(resumed),
+            "exact resume",
+            "a run resumed from a checkpoint differs from the original; check `merges` of the custom stage",
+        )
         if self.axes is None and self.pipeline.consensus:  # a topology may exist for one world size only
             for size in (self.ranks + 1, 2 * self.ranks) if self.nodes is None else (2 * self.ranks,):
                 if all(_accepts_size(stage, size) for stage in self.pipeline.reducers()):
                     grown = self.simulate((trees * 2)[:size], [checkpoint] * size)
-                    self.require(_is_finite(grown.trees), "fitting state", "on more ranks it gives NaN; check `merges`")
+                    self.require(
+                        _is_finite(grown.trees),
+                        "resharding",
+                        "resuming at a larger world size gives NaN or Inf; check `merges` of the custom stage",
+                    )
                     break
 
     def check_conservation(self, trees: list[Any], states: list[State], run: Simulation) -> None:
@@ -145,9 +160,19 @@ class Trial:
         receivers = run.trees if self.pipeline.consensus and self.axes is None else run.trees[:1]
         gives_zeros = any(stage.engine_hints.skips_with == 0 for stage in self.pipeline.keepers)
         arrived = gives_zeros or _is_finite(poisoned) or not any(map(_is_finite, receivers))
-        self.require(arrived, "NaN propagation", "a NaN of rank 0 was lost; a codec must decode NaN where it got one")
+        self.require(
+            arrived,
+            "NaN propagation",
+            "a NaN in the input of rank 0 is missing from the result; a codec must preserve NaN through encode and "
+            "decode",
+        )
         is_clean = _is_finite(run.states) or not _is_finite(states)
-        self.require(is_clean, "NaN propagation", "a NaN entered the state; pass it on to the reducer")
+        self.require(
+            is_clean,
+            "NaN propagation",
+            "a NaN in the input was stored in the state; a stage must pass NaN on to the reducer, so that the step is "
+            "skipped",
+        )
 
     def check_virtual_ranks(self, trees: list[Any], states: list[State], run: Simulation) -> None:
         try:
@@ -163,7 +188,7 @@ class Trial:
             place = ("tree", "state")[accessor[0].entry] + accessor[1:].codify("")
             fix = "if 16-bit rounding is the cause, compute in float32, and otherwise declare traceable = False"
             complaint = f"at {place}, pc.vmap differs from real ranks; {fix}"
-            self.require(_is_close(a, b), "the same result everywhere", complaint)
+            self.require(_is_close(a, b), "consistency with pc.vmap", complaint)
 
     def check_transposes(self) -> None:
         for stage in self.pipeline.reducers():
@@ -198,7 +223,7 @@ def _stack(trees: Sequence[Any]) -> Any:
         if isinstance(values[0], Tensor):
             return torch.stack(values)
         if len(set(map(repr, values))) > 1:
-            raise PipelineError("a number differs by rank")
+            raise PipelineError("cannot stack the ranks' pytrees for pc.vmap: a non-tensor value differs between ranks")
         return values[0]
 
     return optree.tree_map(stack, *trees, namespace=NAMESPACE)

@@ -33,7 +33,7 @@ from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Pipeline
 
-_OUTSIDE = "make this call outside the graph, as torch.compile does without fullgraph=True"
+_OUTSIDE = "make this call outside the graph, for example by compiling without fullgraph=True"
 _NUMBERS = (int, float, torch.SymInt, torch.SymFloat)
 
 _calls: dict[str, tuple[list[Callable[[], Any]], Layout]] = {}
@@ -90,36 +90,58 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
     differentiable = options.get("differentiable")
     if differentiable or in_transform() or in_forward_ad():
         return (
-            "a call in a graph has no derivative and no vmap; take the gradient before the call, or do not compile it"
+            "a pipeline call in a compiled graph does not support autograd or vmap; compute the gradient before the "
+            "call, or do not compile the call"
         )
     if options.get("missing") == "zeros":
-        return f'missing="zeros" lets other ranks decide which leaves a graph returns; pass zeros, or {_OUTSIDE}'
+        return (
+            'missing="zeros" is not supported in a compiled graph, because the returned leaves would depend on other '
+            f"ranks; pass zeros instead of None, or {_OUTSIDE}"
+        )
     if isinstance(options.get("loss_scale"), torch.amp.GradScaler):
-        return f"a graph cannot read a GradScaler; pass its scale as an argument of the traced function, or {_OUTSIDE}"
+        return (
+            "loss_scale: a compiled graph cannot read a GradScaler; pass its scale as an argument of the traced "
+            f"function, or {_OUTSIDE}"
+        )
     if is_consolidated(state):
-        return "a graph cannot take a checkpoint as state; run the first step after loading without the compiler"
+        return (
+            "a compiled graph cannot take a checkpoint as the pipeline state; after loading a consolidated "
+            "checkpoint, run the first step in eager mode"
+        )
     for leaf in leaves:
         if is_dtensor(leaf) or not (isinstance(leaf, (Tensor, *_NUMBERS)) or leaf is options.get("loss_scale")):
             return (
-                f"a call in a graph cannot take a {type(leaf).__name__}; pass plain tensors in containers that are "
-                f"registered with optree or torch's pytree, or {_OUTSIDE}"
+                f"a pipeline call in a compiled graph cannot take a {type(leaf).__name__}; pass plain tensors in "
+                f"containers that are registered with optree or torch's pytree, or {_OUTSIDE}"
             )
     # Where an eager call warns that it cuts the autograd graph.
     tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
     has_history = any(leaf is options.get("weight") or (leaf.ndim > 0 and not leaf.is_leaf) for leaf in tracked)
     if has_history and differentiable is None and torch.is_grad_enabled():
-        return f"a call in a graph has no derivative; pass differentiable=False to drop it, or {_OUTSIDE}"
+        return (
+            "an input requires grad, but a pipeline call in a compiled graph has no derivative; pass "
+            f"differentiable=False to detach the result, or {_OUTSIDE}"
+        )
     return ""
 
 
 def _find_frozen_value(state: State, options: Mapping[str, Any], *, has_counters: bool) -> str:
     """Return an error message if `make_fx` would bake a changing value into the graph; otherwise ""."""
     if callable(options.get("loss_scale")):
-        return "make_fx would freeze the result of the function loss_scale; pass the scale as a 0-dim tensor"
+        return (
+            "make_fx would freeze the result of the function loss_scale as a constant in the graph; pass the scale as "
+            "a 0-dim tensor"
+        )
     if has_counters:
-        return "make_fx would freeze the counters that a stage keeps in the state; use torch.compile(fullgraph=True)"
+        return (
+            "make_fx would freeze the counters that a stage keeps in the state as constants in the graph; use "
+            "torch.compile(fullgraph=True)"
+        )
     if isinstance(state.get("step"), _NUMBERS):
-        return 'make_fx would freeze the step; pass state | {"step": torch.tensor(state["step"])}'
+        return (
+            "make_fx would freeze the step count as a constant in the graph; "
+            'pass state | {"step": torch.tensor(state["step"])}'
+        )
     return ""
 
 
@@ -139,7 +161,10 @@ def _register(
     if any(dataclasses.is_dataclass(each) and dataclasses.fields(each) and not vars(each) for each in objects):
         return "", None, "a pipeline or Peers was built inside the compiled function; build it once, outside"
     if pipeline.prefetches:
-        obstacle = f"{pipeline!r} sends between calls, which a graph cannot; use delay=0, or {_OUTSIDE}"
+        obstacle = (
+            f"{pipeline!r} communicates in the background between calls, which a compiled graph does not support; use "
+            f"delay=0, or {_OUTSIDE}"
+        )
     state, options = [join_tree(part, lambda _: 0, NAMESPACE) for part in layout[2][1:]]
     if obstacle:  # the operator gets no arguments, and needs to know only whether the ranks compare their calls
         layout = split_tree((None, {}, {"check": options.get("check", "every_step")}), NAMESPACE)[1]
@@ -176,13 +201,16 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
     Returns one tensor with all integer outputs, followed by one output for each of `tensors`.
     """
     if key not in _calls:
-        gone = f"the pipeline or group of call {key} no longer exists; build both outside the function and keep them"
+        gone = (
+            f"the pipeline or group of compiled call {key} no longer exists; build both outside the compiled function "
+            "and keep references to them"
+        )
         raise PipelineError(obstacle or gone)
     references, layout = _calls[key]
     pipeline, group = references[0](), references[1]() if references[1:] else None
     tree, state, options = given = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
     if any(isinstance(leaf, _NUMBERS) for leaf in optree.tree_leaves(tree, namespace=NAMESPACE)):
-        obstacle = f"a call in a graph cannot return a Python number; pass a tensor, or {_OUTSIDE}"
+        obstacle = f"a pipeline call in a compiled graph cannot return a Python number; pass a tensor, or {_OUTSIDE}"
     tree = _Refusal(obstacle) if obstacle else tree
     # `make_fx` can vary these two only as tensors.
     numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
@@ -197,8 +225,8 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
         results = optree.tree_map(fit, given, outputs, none_is_leaf=True, namespace=NAMESPACE)
     except ValueError as error:
         raise PipelineError(
-            f"{pipeline!r} changed the layout of its state or tree, which is fixed in a graph; run this step without "
-            f"the compiler. {error}"
+            f"{pipeline!r} changed the layout of its state or pytree, which must stay fixed in a compiled graph; run "
+            f"this step in eager mode. {error}"
         ) from None
     tensors, integers = _pack(split_tree(results, NAMESPACE)[0])
     return [torch.tensor(integers, dtype=torch.int64, device="cpu"), *tensors]

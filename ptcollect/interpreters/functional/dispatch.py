@@ -53,9 +53,12 @@ def run_for_adapter(
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
     """Begin one call on the communication thread."""
-    _refuse_make_fx(pipeline, options, "start of", "use update")
+    _refuse_make_fx(pipeline, options, "start() of", "use update")
     if _needs_tracing(tree, state, options):
-        raise PipelineError(f"{pipeline!r}.start: autograd and torch.func cannot follow another thread; use update")
+        raise PipelineError(
+            f"{pipeline!r}.start() runs on another thread, so it does not support autograd or torch.func; use "
+            "update() instead"
+        )
     return engine.start(pipeline, tree, state, _mark_direct(pipeline, options))
 
 

@@ -64,7 +64,10 @@ class _RankNumber(PlainSubclass):
     rank: Tensor
 
     def _refuse(self, *_: object) -> NoReturn:
-        raise PipelineError("under pc.vmap the rank is a tensor, and cannot be looked up or turned into text")
+        raise PipelineError(
+            "under pc.vmap the rank is a tensor, and cannot be used as a dict key or converted to a string; use "
+            "tensor operations on it, or run with pc.simulate or pc.spmd"
+        )
 
     __hash__ = __format__ = __repr__ = __str__ = _refuse  # type: ignore[assignment]
 
@@ -112,7 +115,10 @@ class SharedDraws(TorchFunctionMode):
         if isinstance(generator, KeyGenerator):
             return _draw_once(function, args, kwargs)
         if generator is not None and self._refuses_others:
-            raise PipelineError(f"{function.__name__} under pc.vmap: expected the generator of a Key")
+            raise PipelineError(
+                f"{function.__name__} under pc.vmap: expected a generator from Key.generator(), got another "
+                "torch.Generator, which may give different random numbers on real ranks"
+            )
         return function(*args, **kwargs or {})
 
 
@@ -120,8 +126,9 @@ def _draw_once(function: Callable[..., Any], args: Sequence[Any], kwargs: Mappin
     tensors, rebuild = split_tensors((args, kwargs))
     if any(is_batched(x) or may_have_derivative(x) for x in tensors):
         raise PipelineError(
-            f"{function.__name__} under pc.vmap: the generator has one seed on all ranks, and an argument differs "
-            "between them or has a derivative; draw from a shape, as in torch.rand(x.shape, generator=generator)"
+            f"{function.__name__} under pc.vmap: a generator from Key.generator() is shared by all ranks, so it "
+            "cannot be used with a tensor argument that differs between ranks or requires grad; pass only a shape, as "
+            "in torch.rand(x.shape, generator=generator)"
         )
     plain = [list_layers(x)[-1] for x in tensors]
     with suspend_transforms():

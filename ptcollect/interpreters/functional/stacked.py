@@ -62,7 +62,9 @@ def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], context: Cont
         for path in sorted(paths & leaves.keys()):
             rows = torch.unflatten(leaves[path], 0, sizes).movedim(list(context.axes).index(axis), 0)
             if not torch.allclose(rows, rows[0], rtol=0, atol=0, equal_nan=True):
-                raise TreeMismatchError(f"the replicas differ in {path!r}; give init the same parameters on all ranks")
+                raise TreeMismatchError(
+                    f"the replicas differ in {path!r}; pass the same parameters to init() on all ranks"
+                )
 
 
 @reducer(pointwise=True)

@@ -99,7 +99,10 @@ class _TracedSteps(CallSteps):
         axes: dict[str | None, Axis] = {None: Axis(0, 1)}
         if self.virtual is not None:
             if options.group is not None:
-                raise PipelineError(f"{pipeline!r} under pc.vmap: the batch is the group; pass group=None")
+                raise PipelineError(
+                    f"{pipeline!r} under pc.vmap: a process group cannot be used, because the ranks are simulated "
+                    "along the batch dimension; pass group=None"
+                )
             axes = {name: Axis(0, size) for name, size in self.virtual.sizes.items()}
         elif pipeline.needs_group:
             axes = axes_of(options.group)
@@ -117,7 +120,7 @@ class _TracedSteps(CallSteps):
         if isinstance(weight, Tensor) and (
             weight.ndim or not inspect_values(torch.all, weight.isfinite() & (weight >= 0))
         ):
-            raise ValueError(f"weight: expected one number of samples, finite and not negative, got {weight}")
+            raise ValueError(f"weight: expected the number of samples as a finite, non-negative scalar, got {weight}")
         self.options = dataclasses.replace(self.options, weight=weight)
         # The derivative of an expanded leaf need not repeat where its values do.
         inputs.leaves = {path: x.contiguous() if 0 in x.stride() else x for path, x in inputs.leaves.items()}
@@ -224,8 +227,9 @@ class _TracedSteps(CallSteps):
                 return torch.where(skipped.to(one.device), one, other)
             if one != other:
                 raise PipelineError(
-                    f"{self.pipeline!r} under torch.func.vmap: only some items of the batch are not finite, and a "
-                    "counter in the state cannot differ between them; call it once per item"
+                    f"{self.pipeline!r} under torch.func.vmap: only some items of the batch contain NaN or Inf, but "
+                    "all items share the counters in the state, so the step cannot be skipped for only those; call "
+                    "the pipeline once per item"
                 )
             return one
 

@@ -37,7 +37,10 @@ def linearize(stage: Pipeline, *, transpose: bool) -> Pipeline:
     is_custom = isinstance(stage, Reducer) and stage.runs_user_code
     advice = "if it is linear, declare @pc.reducer(transpose=...), or " if is_custom else ""
     if not is_custom and (stage.wrapper or stage).runs_user_code:
-        advice = "it is not traceable, or under pc.vmap needs Python values or a generator other than a Key's; "
+        advice = (
+            "this custom stage is not traceable, or under pc.vmap it reads tensors as Python values or uses a random "
+            "generator that is not from Key.generator(); "
+        )
     raise PipelineError(
         f"{stage.wrapper or stage!r} has no derivative; {advice}pass differentiable=False to treat the "
         "result of the call as a constant"

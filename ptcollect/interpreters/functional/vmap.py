@@ -68,10 +68,14 @@ def vmap(
     @eager
     def run_on_all(*args: Any, **kwargs: Any) -> Any:
         if active_ranks.get() is not None:
-            raise PipelineError("pc.vmap inside pc.vmap: use axes= for a mesh, or torch.func.vmap for a plain batch")
+            raise PipelineError(
+                "pc.vmap inside pc.vmap is not supported; use axes= for a mesh, or torch.func.vmap for a plain batch"
+            )
         tensors, rebuild, dims, ranks = _split_arguments(in_dims, adopt_containers(args))
         if axes and math.prod(axes.values()) != ranks:
-            raise ValueError(f"vmap: axes {dict(axes)} make {math.prod(axes.values())} ranks, got a batch of {ranks}")
+            raise ValueError(
+                f"vmap: axes {dict(axes)} require {math.prod(axes.values())} ranks, got a batch of {ranks}"
+            )
 
         def run_on_rank(rank: Tensor, *own: Tensor) -> list[Tensor]:
             nonlocal rebuild
@@ -103,7 +107,10 @@ def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, li
     for index in sorted(mapped, key=lambda index: not isinstance(values[index], Tensor)):  # tensors set the ranks
         name, dim = accessors[index].codify("args"), every_dim[index]
         if not isinstance(dim, int):
-            raise TypeError(f"vmap: expected an int or None in in_dims for all of {name}, got {dim!r}; or pass a dict")
+            raise TypeError(
+                f"vmap: expected an int or None in in_dims for all of {name}, got {dim!r}; to use a different dim for "
+                "each of its tensors, pass that argument as a dict"
+            )
         if not isinstance(values[index], Tensor):
             values[index] = _open_batch(values[index], name, dim, ranks)
         for tensor in list_tensors(values[index]):
@@ -112,12 +119,15 @@ def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, li
             if not _has_ranks(tensor, dim, ranks):
                 raise ValueError(
                     f"vmap: expected {ranks or 'the'} ranks in dim {dim} of {name}, got the shape "
-                    f"{tuple(tensor.shape)}; use in_dims=None for what ranks share, and pc.vmap(pipeline.init) for a "
-                    "state"
+                    f"{tuple(tensor.shape)}; use in_dims=None for arguments that all ranks share, and create a "
+                    "per-rank state with pc.vmap(pipeline.init)"
                 )
             ranks = tensor.shape[dim]
     if not ranks:
-        raise ValueError("vmap: no argument has a dimension of ranks; pass torch.arange(n) as one")
+        raise ValueError(
+            "vmap: cannot infer the number of ranks, because no tensor argument is mapped over; pass a tensor with "
+            "one row per rank, such as torch.arange(n)"
+        )
     dims = [dim if x.ndim else None for value, dim in zip(values, every_dim, strict=True) for x in list_tensors(value)]
     return *split_tensors(spec.unflatten(values)), dims, ranks
 
@@ -140,6 +150,6 @@ def _open_batch(value: Any, name: str, dim: int, ranks: int) -> Any:
         return opened
     warn_caller(
         f"vmap: {name} is a {type(value).__name__}, whose tensors are not split: every rank gets all of them; pass "
-        "in_dims=None for it if that is meant, and otherwise a dict or a dataclass with one row per rank"
+        "in_dims=None for it if that is intended, and otherwise pass a dict or a dataclass with one row per rank"
     )
     return value

@@ -31,7 +31,7 @@ def _parse_field(name: str, value: Any, parse: Callable[[object, str], float]) -
     if not all(map(_is_row, value)):
         raise ValueError(f"Link({name}): expected one value or a square matrix, got {str(value)[:200]}")
     if any(len(row) != len(value) for row in value):
-        raise ValueError(f"Link({name}): expected a square matrix, got rows of {[len(row) for row in value]}")
+        raise ValueError(f"Link({name}): expected a square matrix, got rows of lengths {[len(row) for row in value]}")
     return tuple(
         tuple(_parse_entry(name, entry, i, j, parse) for j, entry in enumerate(row)) for i, row in enumerate(value)
     )
@@ -107,7 +107,9 @@ class Link:
             object.__setattr__(self, name, _parse_field(name, getattr(self, name), parse))
         sizes = {len(each) for each in self._quantities() if isinstance(each, tuple)}
         if len(sizes) > 1:
-            raise ValueError(f"Link: expected matrices for one number of ranks, got some for {sorted(sizes)}")
+            raise ValueError(
+                f"Link: expected all matrices to have the same size (the number of ranks), got sizes {sorted(sizes)}"
+            )
 
     def check(self, ranks: int) -> None:
         """Raise if this link cannot describe a world of `ranks` ranks.
@@ -117,7 +119,10 @@ class Link:
         """
         for each in self._quantities():
             if isinstance(each, tuple) and len(each) != ranks:
-                raise ValueError(f"Link: the matrix is for {len(each)} ranks, and there are {ranks}")
+                raise ValueError(
+                    f"Link: the matrix is for {len(each)} ranks, but the world size is {ranks}; pass a matrix with "
+                    "one row and one column per rank"
+                )
 
     @property
     def alike(self) -> bool:
@@ -180,7 +185,9 @@ class TwoLevel(Link):
 
     def check(self, ranks: int) -> None:
         if ranks % self.ranks_per_node:
-            raise ValueError(f"two_level: {ranks} ranks do not fill nodes of {self.ranks_per_node}")
+            raise ValueError(
+                f"two_level: the world size {ranks} is not divisible by ranks_per_node={self.ranks_per_node}"
+            )
 
     @property
     def node_size(self) -> int:
@@ -272,7 +279,7 @@ def _from_json(content: Any, file: str) -> Link:
         )
     unused = [key for key in unknown if re.match(r"\W*(\d|None|True|False)", str(entries[key]))]
     if unused and "ptcollect" not in entries:  # `bench --json` writes its other results beside the link
-        warnings.warn(f"{file}: the keys {unused} have no effect; a link has {list(keys)}", stacklevel=5)
+        warnings.warn(f"{file}: the keys {unused} have no effect; the supported keys are {list(keys)}", stacklevel=5)
     return link
 
 

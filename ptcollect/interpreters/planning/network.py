@@ -95,7 +95,7 @@ class WaitingForMail(_Waiting):
                 data = torch.empty(0, dtype=torch.uint8, device=self.request.device)
             if data.numel() != size:
                 raise PipelineError(
-                    f"rank {peer} sent {data.numel()} bytes where {size} bytes ({numel} numbers) are expected "
+                    f"rank {peer} sent {data.numel()} bytes where {size} bytes ({numel} elements) are expected "
                     f"{self._where()}; both sides must compute the same size"
                 )
             if peer in self.request.places:

@@ -184,7 +184,7 @@ class OneRank(Tracer):
         is_level = len(request.ranks) == comm.size or request.ranks in (comm.within_node, comm.between_nodes)
         if not is_level or len(set(map(len, comm.nodes))) > 1:
             raise NotAlikeError(
-                f"{request.about.stage} makes collectives among unequal sets of ranks ({request.origin})"
+                f"{request.about.stage} runs collectives on unequal subgroups of ranks ({request.origin})"
             )
         self.made += 1
         rank, size = self.place[comm.about.axis], self.shape[comm.about.axis]
@@ -213,7 +213,9 @@ class OneRank(Tracer):
         rank, size = self.place[axis], self.shape[axis]
         self.made += 1 + len(request.send)
         if len(request.send) != len(request.receive):
-            raise NotAlikeError(f"{request.about.stage} does something else on every rank ({request.origin})")
+            raise NotAlikeError(
+                f"{request.about.stage} has a communication pattern that differs between ranks ({request.origin})"
+            )
         sizes = {packet.data.numel() for packet in request.send.values()} | {b for _, b in request.receive.values()}
         self.even &= len(sizes) <= 1
         return tuple(sorted((peer - rank) % size for peer in request.send)), max(sizes, default=0)

@@ -181,8 +181,8 @@ def plan(
             if "meta" not in str(error).lower():
                 raise
             raise PipelineError(
-                f"plan: {pipeline.as_typed} looks at values, and a plan has none: {str(error).splitlines()[0]}; use "
-                "simulate(..., link=link) with real tensors instead"
+                f"plan: {pipeline.as_typed} reads tensor values, but plan() runs on meta tensors, which have only "
+                f"shapes: {str(error).splitlines()[0]}; use simulate(..., link=link) with real tensors instead"
             ) from error
     peak = functools.partial(estimate_peak, pipeline, tree, states, cluster)
     total = functools.reduce(_add_plans, map(_wait_for_host, plans))
@@ -256,8 +256,8 @@ def _plan_representative_rank(
     except NotAlikeError as error:
         if must or n > _MANY_RANKS:
             raise PipelineError(
-                f"plan: one of {n} ranks cannot stand for all: {error}; plan a smaller world, or give every_rank=True "
-                "and time"
+                f"plan: cannot estimate all {n} ranks by simulating only one, because {error}; pass every_rank=True "
+                "to simulate every rank (slower), or use a smaller world size"
             ) from error
         return None
     if not must and ranks[0].traffic.messages * n <= _FEW_MESSAGES:
@@ -277,7 +277,9 @@ def read_world(world: Any) -> dict[Any, int]:
     """Validate `world` and return the size of each mesh dim. An int n becomes ``{None: n}``."""
     shape = dict(world) if isinstance(world, Mapping) else {None: world}
     if not shape:
-        raise ValueError("plan(world): expected a number of ranks, or dims with their sizes, got no dims")
+        raise ValueError(
+            "plan(world): expected a number of ranks, or a dict of mesh dim names and sizes, got an empty dict"
+        )
     for axis, size in shape.items():
         whole_number("plan(world)" if axis is None else f"plan(world): {axis!r}", size)
     if (ranks := math.prod(shape.values())) > _MOST_RANKS:

@@ -137,7 +137,7 @@ def simulate(
     if n == 0:
         raise ValueError("simulate: expected one tree per rank, got none")
     if math.prod(shape.values()) != n:
-        raise ValueError(f"simulate: axes {dict(axes or {})} make {math.prod(shape.values())} ranks, got {n} trees")
+        raise ValueError(f"simulate: axes {dict(axes or {})} require {math.prod(shape.values())} ranks, got {n} trees")
     for name, values in (("states", states), ("weights", weights)):
         if values is not None and len(values) != n:
             raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
@@ -155,7 +155,9 @@ def simulate(
     calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
     if link is None:
         if codec_speed is not None:
-            raise ValueError("simulate: codec_speed is for the clock that a link gives; pass link=Link(...) too")
+            raise ValueError(
+                "simulate: codec_speed only affects the simulated time, which requires a link; pass link=Link(...) too"
+            )
         return Simulation(**_run([_Rank(*each) for each in calls]))
     link.check(n)
     clock, speeds = Clock(link, n), Speeds(codec_speed)
@@ -183,7 +185,10 @@ def _run(ranks: Sequence[_Rank], clock: Clock | None = None) -> dict[str, Any]:
             raise next((error for error in failures if not isinstance(error, PeerLostError)), failures[0])
         if not all(rank.ended for rank in ranks):
             waiting = "\n".join(f"  {rank.waits_for()}" for rank in ranks)
-            raise PipelineError(f"deadlock: no rank can go on\n{waiting}")
+            raise PipelineError(
+                "simulate: deadlock, no rank can continue; every send needs a matching receive, and all ranks must "
+                f"run the same collectives\n{waiting}"
+            )
         trees, states = map(list, zip(*(rank.result for rank in ranks), strict=True))
         return {"trees": trees, "states": states, **by_rank([rank.traffic for rank in ranks])}
     finally:

@@ -50,7 +50,8 @@ def _validate_speeds(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]
         pair = rates if isinstance(rates, (tuple, list)) else (rates, rates)
         if len(pair) != 2 or not all(isinstance(rate, (int, float)) and rate > 0 for rate in pair):
             raise ValueError(
-                f"codec_speed[{name!r}]: expected (numbers encoded per second, numbers decoded), got {rates!r}"
+                f"codec_speed[{name!r}]: expected a positive rate or a pair (elements encoded per second, elements "
+                f"decoded per second), got {rates!r}"
             )
         table[_normalize_name(name)] = (float(pair[0]), float(pair[1]))
     return table
@@ -67,7 +68,11 @@ def _normalize_name(name: str) -> str:
         return repr(parse(name))
     except ValueError as error:
         if find_similar(factory, Codec.known):
-            warnings.warn(f"codec_speed[{name!r}] applies only to a custom codec that prints so: {error}", stacklevel=2)
+            warnings.warn(
+                f"codec_speed[{name!r}] applies only to a custom codec that prints so (whose repr() is exactly this "
+                f"key), because the key is not a valid built-in codec: {error}",
+                stacklevel=2,
+            )
         return name
 
 
@@ -79,7 +84,7 @@ def _from_json(found: Any) -> dict[str, tuple[float, float]]:
     """Return the throughput table from parsed JSON: a mapping by codec, or the output of ``bench --json``."""
     if not isinstance(found, dict):
         kind = type(found).__name__
-        raise TypeError(f"expected a mapping from codec to numbers per second, got a {kind}")
+        raise TypeError(f"expected a mapping from codec to elements per second, got a {kind}")
     if "codecs" not in found:
         return _validate_speeds(found)
     # Gigabytes of float32 a second; none where a codec failed.

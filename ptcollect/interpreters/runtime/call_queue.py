@@ -59,8 +59,8 @@ class CallQueue:
         check_no_open_pass(self.passes)
         if self.runner == threading.get_ident():
             raise PipelineError(
-                "a pipeline was called inside a stage of another on the same group, where it would wait for itself; "
-                "compose the two with chain(...), or await inner.apply(...) in a Transform"
+                "a pipeline was called inside a stage of another pipeline on the same process group, which would "
+                "deadlock; compose the two with chain(...), or await inner.apply(...) in a Transform"
             )
         self.advance()
         if self._background is not None:

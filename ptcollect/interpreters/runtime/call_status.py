@@ -25,4 +25,4 @@ class CallStatus:
     def refuse_if_ended(self) -> None:
         """Raise a PipelineError if the communicator has ended."""
         if self.end_reason:
-            raise PipelineError(f"no more calls on this group: {self.end_reason}")
+            raise PipelineError(f"this rank can no longer run pipelines on this group: {self.end_reason}")

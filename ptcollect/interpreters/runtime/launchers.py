@@ -60,7 +60,7 @@ _ACCELERATE = Launcher(
 NO_LAUNCHER = Launcher(
     "no known launcher",
     (),
-    "start equally many consecutive ranks on each of several machines",
+    "start the same number of consecutive ranks on each of several machines",
     "give each process its own RANK, and all the same WORLD_SIZE",
 )
 _SIZES = (

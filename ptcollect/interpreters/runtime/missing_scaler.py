@@ -38,7 +38,7 @@ def warn_of_missing_scaler(pipeline: Pipeline, tree: Any, options: Options) -> N
     if scalers := _find_scalers():
         _reported.update(scalers)
         warn_caller(
-            f"a GradScaler is in use but was not passed, so {stage} may act on scaled gradients, which a clip would "
+            f"a GradScaler is in use but was not passed, so {stage} may act on scaled gradients, which clipping would "
             "make far too small; pass loss_scale=scaler, or loss_scale=1.0 if these tensors are not scaled",
             RuntimeWarning,
         )

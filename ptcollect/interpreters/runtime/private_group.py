@@ -33,7 +33,7 @@ _LOOK = 0.25  # seconds
 _GLANCE = 1.0  # seconds
 _LONGEST_LOOK = 3.0  # seconds
 _PROBE_SECONDS = 1.0
-_GLOO_ADVICE = "set GLOO_SOCKET_IFNAME to the interface between the hosts"
+_GLOO_ADVICE = "set GLOO_SOCKET_IFNAME to the network interface that connects the hosts"
 _PEERS_ADVICE = "each member's port must be open to the others, at the address in host= or advertise="
 
 
@@ -95,8 +95,9 @@ class PrivateGroup:
                     return
         except (RuntimeError, Silence) as error:
             raise PeerLostError(
-                f"{self.members.named(self.members.rank)} cannot ask the store where the ranks meet: "
-                f"{str(error) or f'no answer within {patience:g} s'}; its host, rank 0 or the launcher, may have ended",
+                f"{self.members.named(self.members.rank)} cannot reach the rendezvous store: "
+                f"{str(error) or f'no answer within {patience:g} s'}; the process that hosts it (rank 0 or the "
+                "launcher) may have exited",
                 gone=True,
             ) from None
 
@@ -134,15 +135,15 @@ class PrivateGroup:
             if not isinstance(error, (RuntimeError, OSError)):
                 raise
             raise PeerLostError(
-                f"{me} found no connection to all {members.size} ranks of the group, for "
-                f"which it waits {members.patience.total_seconds():g} s: {str(error).splitlines()[0]}; did every rank "
-                f"make this call? If so, {_PEERS_ADVICE if isinstance(members, Invited) else _GLOO_ADVICE}",
+                f"{me} could not connect to all {members.size} ranks of the group (timeout: "
+                f"{members.patience.total_seconds():g} s): {str(error).splitlines()[0]}; did every rank make this "
+                f"call? If so, {_PEERS_ADVICE if isinstance(members, Invited) else _GLOO_ADVICE}",
                 gone=True,
             ) from None
 
     def _check_peers(self) -> None:
         if self.ended() or self.is_dropped:
-            raise RuntimeError("this process ends")
+            raise RuntimeError("stopped connecting, because this process ends or its group was closed")
         if (note := self.notes.read(self._look)) is not None:
             raise RuntimeError(f"{note.who} has given up: {note.why}")
 

@@ -46,7 +46,7 @@ class Rendezvous:
             if len(entries) > present:
                 present, since = len(entries), time.monotonic()
             if self.has_ended() or asked - since > self.patience:
-                raise RuntimeError(f"{missing[0]} did not come")
+                raise RuntimeError(f"{missing[0]} did not join the rendezvous")
             _pause(since)
 
     def wait_for_all(self, topic: str) -> None:
@@ -54,7 +54,7 @@ class Rendezvous:
         present, since = self.store.add(topic, 1), time.monotonic()
         while present < len(self.names):
             if self.has_ended() or time.monotonic() - since > self.patience:
-                raise RuntimeError(f"{len(self.names) - present} of the ranks did not come")
+                raise RuntimeError(f"{len(self.names) - present} of the ranks did not join the rendezvous")
             _pause(since)
             if (count := self.store.add(topic, 0)) > present:
                 present, since = count, time.monotonic()

@@ -124,7 +124,10 @@ class StallWatcher:
         if reason := self._find_missing(members):
             return f"; {reason}"
         if (step := self.count_steps()) is not None:
-            return f". This rank is at step {step}; a rank that stops after fewer optimizer steps causes this too"
+            return (
+                f". This rank is at step {step}; this error also occurs if another rank stops after fewer optimizer "
+                "steps"
+            )
         return ""
 
     def _find_quiet_seconds(self) -> float:
@@ -153,7 +156,9 @@ class StallWatcher:
         try:
             found = ask_store(lambda: _read_entries(self._stores[members], list(keys)), _STORE_SECONDS)
         except (RuntimeError, Silence):
-            return "the group's store does not answer; its host, rank 0 or the launcher, may have ended"
+            return (
+                "the group's store does not answer; the process that hosts it (rank 0 or the launcher) may have exited"
+            )
         statuses = {members.named(rank): _parse_status(found.get(key)) for key, rank in keys.items()}
         return describe_missing(own_status, statuses)
 

@@ -14,7 +14,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import Bucketize
 from ptcollect.transforms.tiles import Tiles
 
-_FIX = "place the leaves alike on all ranks, and create placeholders with torch.zeros(..., device=device)"
+_FIX = "use the same device placement on all ranks, and create placeholders with torch.zeros(..., device=device)"
 
 
 class LeafDevices(NamedTuple):

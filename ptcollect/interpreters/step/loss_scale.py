@@ -65,7 +65,10 @@ def check_loss_scale(pipeline: Pipeline, scale: Any) -> None:
             "scaler reaches 0 if every step overflows, so in that case look for NaN in the model"
         )
     if pipeline.works_on == "parameters":
-        raise ValueError(f"loss_scale={scale}: {pipeline.as_typed} works on parameters, which have none; leave it out")
+        raise ValueError(
+            f"loss_scale={scale}: {pipeline.as_typed} works on parameters, but loss scaling applies only to "
+            "gradients; remove loss_scale"
+        )
 
 
 def apply_loss_scale(

@@ -15,6 +15,12 @@ from ptcollect.interpreters.step.devices import LeafDevices, compare_placements,
 
 _NUMBER = "a Python"  # how the description of a number begins
 _NUMBER_DTYPES = {f"{_NUMBER} float": "float64", f"{_NUMBER} int": "int64", f"{_NUMBER} bool": "bool"}
+# How errors name some keys of `Proposal.facts`. The keys themselves are hashed and sent to other ranks.
+_LABELS = {
+    "missing options": "missing= options",
+    "check options": "check= options",
+    "numbers of ranks that DDP keeps equal in their nodes": "sizes of the intra-node DDP group",
+}
 
 
 @dataclass(frozen=True)
@@ -71,30 +77,32 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
     """
     for each in described:
         if each.failure is not None:
-            raise PeerLostError(f"{each.rank} could not take part in this call, so no rank did: {each.failure}")
+            raise PeerLostError(
+                f"{each.rank} could not take part in this call, so it was canceled on all ranks: {each.failure}"
+            )
     first = described[0]
     for each in described:
         if each.last_failed != first.last_failed:
             failed, other = (each, first) if each.last_failed else (first, each)
             raise PeerLostError(
                 f"the previous call failed on {failed.rank} and not on {other.rank}: their replicas may differ now; "
-                "restore all ranks from the same state, then go on"
+                "restore all ranks from the same state before continuing"
             )
     for what, fact in first.facts.items():
         odd = next((each for each in described if each.facts[what] != fact), None)
         if odd is not None:
             expected, found = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
             raise CallMismatchError(
-                f"ranks brought different {what}: {first.rank} has {expected}, {odd.rank} has {found}; every rank must "
-                "make the same call in the same order"
+                f"ranks called with different {_LABELS.get(what, what)}: {first.rank} has {expected}, {odd.rank} has "
+                f"{found}; every rank must make the same call in the same order"
             )
     lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
     # Check the other lines too, so that a mismatch on one of them raises on every rank.
     for first, *others in lines.values():
         if (odd := next((each for each in others if each.position != first.position), None)) is not None:
             raise CallMismatchError(
-                f"ranks brought different positions in their nodes: {first.rank} has {first.position}, {odd.rank} has "
-                f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
+                f"ranks have different positions (local ranks) in their nodes: {first.rank} has {first.position}, "
+                f"{odd.rank} has {odd.position}; a pipeline between nodes must connect ranks with the same position"
             )
     missing_by_line = {line: _find_missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
     for ranks in lines.values():
@@ -132,7 +140,9 @@ def _find_missing_leaves(
             )
         odd = next((rank for rank in found if rank not in present), None)
         if odd is not None and dtype.startswith(_NUMBER):
-            raise TreeMismatchError(f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all")
+            raise TreeMismatchError(
+                f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all ranks"
+            )
         if odd is not None and name in ("all_gather", "tiled_all_gather"):
             raise TreeMismatchError(
                 f"leaf {path!r} is None on {odd} and {show((shape, dtype))} on {first}; pass a tensor on all ranks: "

@@ -123,8 +123,8 @@ def reshard(pipeline: Pipeline | str, states: Sequence[State], ranks: int) -> li
     for state in states:
         if pipeline.checked_state(state).get("step") != states[0].get("step"):
             raise ValueError(
-                f"reshard: the states differ: there are some of step {states[0].get('step')} and of step "
-                f"{state.get('step')}; pass those of all ranks after the same step"
+                f"reshard: expected states from the same step, got step {states[0].get('step')} and step "
+                f"{state.get('step')}; save the states of all ranks after the same step"
             )
     if not pipeline.stateful:
         return [{} for _ in range(ranks)]

@@ -173,8 +173,9 @@ class _Driver:
         else:
             where = innermost_line(task.coroutine)
             misuse = PipelineError(
-                f"{where} awaits {request!r}, which is not a request of its comm; a reducer may await comm.exchange, "
-                "comm.all_reduce, comm.fork and its own coroutines, nothing of asyncio or torch"
+                f"{where} awaits {request!r}, which is not an operation of the reducer's comm argument; a reducer may "
+                "await comm.exchange, comm.all_reduce, comm.fork and its own coroutines, but not asyncio or torch "
+                "futures"
             )
             self.ready.append((task, None, misuse))
 

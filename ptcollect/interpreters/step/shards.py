@@ -43,8 +43,8 @@ def check_shards_not_averaged(
             for dim, ranks in shards(leaf).items():
                 if path in paths and len(along & ranks) > 1:
                     raise PipelineError(
-                        f"leaf {path!r} is a DTensor cut up along {dim!r}: the ranks {sorted(along & ranks)} hold "
-                        f"different parts of it, and {pipeline.as_typed} would average those; synchronise the ranks "
-                        'that hold the same part, as in group=mesh["replicate"], or on a mesh with more dims by '
-                        'ring_reduce(axis="replicate")'
+                        f"leaf {path!r} is a DTensor sharded along {dim!r}: the ranks {sorted(along & ranks)} hold "
+                        f"different shards of it, and {pipeline.as_typed} would average those; synchronize only the "
+                        'ranks that hold the same shard: pass group=mesh["replicate"], or select the mesh dim in the '
+                        'reducer, as in ring_reduce(axis="replicate")'
                     )

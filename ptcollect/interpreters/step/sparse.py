@@ -94,8 +94,8 @@ def _strip_compression(pipeline: Pipeline, path: str) -> Pipeline:
         supported = bool(children) or pipeline.leafwise or not pipeline.sequence()
     if not supported:
         raise PipelineError(
-            f"the gradient of {path!r} is sparse, and {pipeline.as_typed} needs dense gradients in this position; give "
-            f'it a rule of its own, partition({{"{path}": ring_reduce(), "*": pipeline}}), or use '
+            f"the gradient of {path!r} is sparse, and {pipeline.as_typed} needs dense gradients for this parameter; "
+            f'send it through a separate reducer, as in partition({{"{path}": ring_reduce(), "*": pipeline}}), or use '
             "Embedding(sparse=False)"
         )
     return pipeline.with_children(children) if children else pipeline

@@ -75,9 +75,9 @@ def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: Stage
     trained = frozenset(select_floating(weights)).difference(pipeline.buffer_paths)
     if lost := frozenset[str]().union(*pipeline.sent(trained, context).values()) - start.keys():
         raise NonFiniteError(
-            f"{pipeline.as_typed}: some rank has NaN or Inf in its weights, and no stage keeps global weights of "
-            f"{min(lost)!r} to return to; reload a checkpoint. To skip such rounds, put skip_nonfinite(zeros=True) "
-            "after diloco(every, outer=sgd(1.0)); a round with delay= cannot be skipped"
+            f"{pipeline.as_typed}: some rank has NaN or Inf in its weights, and no stage keeps the last synchronized "
+            f"value of {min(lost)!r} to roll back to; reload a checkpoint. To skip such rounds, put "
+            "skip_nonfinite(zeros=True) after diloco(every, outer=sgd(1.0)); a round with delay= cannot be skipped"
         )
     return {
         path: match_strides(start[path].to(leaf.dtype, copy=True), leaf) if path in start else leaf

@@ -158,16 +158,16 @@ def check_weighted(pipeline: Pipeline, weight: float | None) -> None:
     check_weight(weight)
     if pipeline.prefetches:
         raise ValueError(
-            f"weight={weight}: {pipeline.as_typed} uses what was sent some steps ago, when the weight was another; "
-            "leave the weight out, or the delay"
+            f"weight={weight}: {pipeline.as_typed} applies results from earlier steps, to which this step's weight "
+            "does not apply; remove either weight= or the delay"
         )
     first = next((stage for stage in pipeline.sequence() if stage.communicates), pipeline)
     for stage in first.walk():
         is_reducer = stage.sends or stage.gossips  # push_sum sends through an internal reducer
         if is_reducer and (stage.result != "mean" or not stage.consensus):
             raise ValueError(
-                f"weight={weight}: {stage!r} does not give every rank the mean, and weights belong to that; "
-                'use one that does, such as ring_reduce(op="mean"), or leave the weight out'
+                f"weight={weight}: {stage!r} does not give every rank the mean, which weighted averaging requires; "
+                'use a reducer that does, such as ring_reduce(op="mean"), or leave the weight out'
             )
 
 

@@ -29,7 +29,7 @@ from ptcollect.interpreters.runtime.transports.transport import CPU, TransportEr
 from ptcollect.kernels import pool
 from ptcollect.kernels.pool import Lease, Pool, lease_block
 
-_ADVICE = "set PTCOLLECT_SHARED_MEMORY=0"
+_ADVICE = "set PTCOLLECT_SHARED_MEMORY=0 to disable the shared memory transport"
 
 
 class Loan(NamedTuple):
@@ -120,7 +120,7 @@ class Arena(Pool):
 
     def _get_file(self) -> int:
         if self._file is None:
-            raise TransportError("the connection is gone")
+            raise TransportError("the connection is already closed")
         return self._file
 
     def _find_offset(self, address: int) -> int | None:
@@ -152,7 +152,7 @@ class Arena(Pool):
         while offset < self._limit and offset + size > find_segment(offset).stop:
             offset = find_segment(offset).stop
         if offset == self._limit:
-            raise MemoryError(f"no shared memory for a packet of {size} bytes; {_ADVICE}")
+            raise MemoryError(f"not enough shared memory for a message of {size} bytes; {_ADVICE}")
         block, self._end = self._view(offset, size), offset + size
         return block
 

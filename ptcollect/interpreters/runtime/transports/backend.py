@@ -32,7 +32,7 @@ class BackendTransport(Transport):
 
     def _get_backend(self) -> Any:
         if (backend := self._backend) is None:
-            raise TransportError("the connection is gone")
+            raise TransportError("the connection is already closed")
         return backend
 
     def _add_buffers(self, receive: Mapping[int, int], buffers: dict[int, Tensor]) -> None:

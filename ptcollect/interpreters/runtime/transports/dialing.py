@@ -169,7 +169,7 @@ class _Handshake:
     def _listen(self, place: Place, stack: ExitStack) -> tuple[str, int]:
         """Listen until `stack` is closed, and return the addresses and their common port."""
         if not place.host:
-            raise OSError("the address of its interface is unknown")
+            raise OSError("the IP address of this rank's network interface is unknown")
         first, *others = place.host.split(",")
         while True:
             try:
@@ -205,7 +205,9 @@ class _Handshake:
             if isinstance(entry, str):
                 raise UnreachableError(entry)
             if not verify(entry[-1], self._secret, rank, *entry[:-1]):
-                raise RuntimeError(f"{self._names[rank]} has another token")
+                raise RuntimeError(
+                    f"{self._names[rank]} has a different authentication token; all members must use the same token"
+                )
             self._contacts.append(_Contact(*entry[:-1]))
 
     def _connect_all(self) -> None:

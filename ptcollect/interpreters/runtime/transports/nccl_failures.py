@@ -11,7 +11,8 @@ from ptcollect.foundation.leaves.events import is_capturing, select_device
 
 _FIXES = {
     r"out of memory|Failed to CUDA c?alloc": (
-        "NCCL allocates its buffers outside torch's allocator, so free some GPU memory, as with a smaller batch"
+        "NCCL allocates its buffers outside torch's allocator, so free some GPU memory, for example with a smaller "
+        "batch"
     ),
     r"creating shared memory segment|failed to extend /dev/shm": (
         "NCCL needs more space in /dev/shm; in Docker, raise --shm-size or pass --ipc=host"

@@ -78,7 +78,7 @@ class Receiver:
             message = self._find_message(key := (tag, self._counts[tag]), size, buffer)
             message.is_posted = True
             if message.data.nbytes != size:
-                message.fail(f"it sent {message.data.nbytes} bytes")
+                message.fail(f"message size mismatch: the peer sent {message.data.nbytes} bytes")
             elif message.remaining and self.is_stopped:
                 message.fail(self._error)
             if self.is_stopped or not message.remaining:
@@ -157,9 +157,9 @@ class Receiver:
             with self._lock:
                 message = self._find_message((tag, index), size)
             if size != message.data.nbytes:
-                message.fail(f"it sent {size} bytes")
+                message.fail(f"message size mismatch: the peer sent {size} bytes")
             if message.error or not 0 <= offset < offset + length <= size:
-                raise ValueError(message.error or "it sent a malformed frame")
+                raise ValueError(message.error or "the peer sent a malformed frame")
             connection.message, connection.unfilled = message, message.view[offset : offset + length]
 
     def _end_connection(self, connection: _Connection, error: Exception) -> None:

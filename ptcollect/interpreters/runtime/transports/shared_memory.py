@@ -180,7 +180,7 @@ class SharedMemoryTransport(Transport):
         assert data is not None  # noqa: S101
         self.return_loans()
         if data.nbytes != size:
-            raise TransportError(f"it sent {data.nbytes} bytes")
+            raise TransportError(f"message size mismatch: the peer sent {data.nbytes} bytes")
         if (buffer := buffers.setdefault(key[0][0], data)) is not data:
             ctypes.memmove(buffer.data_ptr(), data.data_ptr(), size)
 
