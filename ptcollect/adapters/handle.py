@@ -196,11 +196,11 @@ def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State 
     if not state and pipeline.stateful:
         with suppress(PipelineError, PeerLostError):
             run_for_adapter(pipeline, {"state": None}, state, options)  # notifies the ranks that passed a state
-        kept = ", ".join(pipeline.state_names) or "a count of steps"
+        kept = ", ".join(pipeline.state_names) or "step count"
         first = "None" if caller == "sync_grads" else "pipeline.init(module)  # before the first step"
         raise PipelineError(
-            f"{caller}({pipeline.as_typed}, ...) was given no state, and would begin anew at every step ({kept}); "
-            "write\n"
+            f"{caller}({pipeline.as_typed}, ...) was given no state, so its state ({kept}) would be reset at every "
+            "step; write\n"
             f"    state = {first}\n"
             "    for batch in data:\n"
             "        ...\n"

@@ -38,14 +38,14 @@ def connect_nodes() -> dist.ProcessGroup:
     # The adapters infer the nodes from one group of counterparts.
     if nodes.smallest < nodes.largest or find_twin_groups(counterparts[0]) != counterparts:
         raise PipelineError(
-            'attach(group="nodes"): expected nodes with equally many consecutive or cyclic ranks, got '
-            f"{list(map(list, nodes.ranks))} {evidence}; {launcher.placement}"
+            'attach(group="nodes"): expected nodes with the same number of ranks, assigned consecutively or '
+            f"round-robin, got {list(map(list, nodes.ranks))} {evidence}; {launcher.placement}"
         )
     if len(nodes.ranks) == 1:
         warn_caller(
             f'attach(group="nodes"): found only one node, of size {nodes.largest}, {evidence}, so the pipeline sends '
-            f"nothing; {launcher.placement}, or leave out the group to run the pipeline between all ranks. To emulate "
-            "nodes on one machine, give the ranks of each their own GROUP_RANK",
+            f"nothing; {launcher.placement}, or omit group= to run the pipeline between all ranks. To emulate nodes "
+            "on one machine, give the ranks of each node their own GROUP_RANK",
             RuntimeWarning,
         )
     with defer_communicators() as options:  # pipelines send on a private group

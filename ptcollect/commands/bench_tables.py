@@ -20,9 +20,15 @@ Candidate = dict[str, Any]
 ALL_PAIRS = 12  # with more rank pairs than this, the table shows a summary
 LEGEND = (
     "",
-    "ratio: to dist.all_reduce in the same round; to bf16: to the same in bfloat16, with its casts",
-    "limit: what the bytes sent would take on the fastest link of each rank, latency left out; of limit: limit / time",
-    "off by: distance of the first call's result from the mean; error feedback sends what is missing in later calls",
+    (
+        "ratio: time relative to dist.all_reduce in the same repetition; to bf16: relative to a bfloat16 all-reduce, "
+        "including its casts"
+    ),
+    "limit: minimum time to send these bytes on each rank's fastest link, excluding latency; of limit: limit / time",
+    (
+        "error: relative error of the first call's result against the exact mean; error feedback sends the residual in "
+        "later calls"
+    ),
 )
 MARK = "[bold red]FAILED[/bold red]"
 
@@ -32,8 +38,8 @@ def show(measured: Candidate, params: int | None = None) -> None:
     console = Console(width=None if sys.stdout.isatty() else 132, highlight=False, emoji=False)
     hosts = len(set(measured["hosts"]))
     console.print(
-        f"{measured['world_size']} ranks on {hosts} host{'s' if hosts > 1 else ''} of {measured['cores']} cores, "
-        f"torch {measured['torch']}, ptcollect {measured['ptcollect']}, medians of {measured['repeats']}\n"
+        f"{measured['world_size']} ranks on {hosts} host{'s' if hosts > 1 else ''} with {measured['cores']} cores, "
+        f"torch {measured['torch']}, ptcollect {measured['ptcollect']}, medians of {measured['repeats']} repetitions\n"
         + escape(f"{measured['device']} over {measured['backend']}; codecs use {measured['kernels']}\n")
     )
     console.print(_tabulate_link(measured))
@@ -85,7 +91,7 @@ def _tabulate_link(measured: Candidate) -> Table:
 
 def _tabulate_collectives(levels: dict[str, dict[str, Any]]) -> Table:
     names = ("all_reduce", "all_to_all", "all_gather")
-    table = _table("\ncollectives, all ranks at once: bus rate of a rank", "links", "buffer", *names)
+    table = _table("\ncollectives, all ranks at once: bus bandwidth per rank", "links", "buffer", *names)
     for level, rates in levels.items():
         cells = [f"{format_number(rates[name] / 1e6)} MB/s" for name in names]
         table.add_row(f"{level} nodes", decimal(rates["bytes"]), *cells)
@@ -94,7 +100,7 @@ def _tabulate_collectives(levels: dict[str, dict[str, Any]]) -> Table:
 
 def _tabulate_codecs(rows: Sequence[Candidate]) -> Table:
     size = rows[0]["bytes"] / 2**20
-    title = f"\ncodecs on rank 0, {size:.3g} MiB of float32; copies: time of copying the same, the limit"
+    title = f"\ncodecs on rank 0, {size:.3g} MiB of float32; copies: time relative to a memory copy"
     table = _table(title, "codec", "wire", "encode", "copies", "min-max", "decode", "copies", "min-max")
     copy, *others = rows
     table.add_row("copy", "100 %", *_format_speed(copy))
@@ -120,7 +126,7 @@ def _tabulate_pipelines(name: str, rows: Sequence[Candidate]) -> Table:
     title = f"\n{name}: {decimal(size)} of float32 in {leaves} {'leaf' if leaves == 1 else 'leaves'}"
     if bf16 := rows[0]["bf16_seconds"]:
         title += f"; a bf16 all-reduce takes {_ms(bf16['median'])} ms"
-    headings = ("pipeline", "time", "min-max", "ratio", "min-max", "to bf16", "sent", "limit", "of limit", "off by")
+    headings = ("pipeline", "time", "min-max", "ratio", "min-max", "to bf16", "sent", "limit", "of limit", "error")
     table = _table(title, *headings)
     for row in rows:
         sent, limit = decimal(max(row["sent_bytes"])), _ms(row["limit_seconds"])

@@ -18,14 +18,14 @@ def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mappin
     unknown = [row for row in rows if row.steps is None and row.seconds < limit]
     if unknown and best.name in ("dense", "one rank alone"):
         names = ", ".join(row.name for row in unknown)
-        reason = "these may be sooner, depending on the steps that they need"
+        reason = "these may reach the same loss sooner, depending on how many steps they need"
         return f"compare the loss of a short run with {best.name}; {reason}: {names}"
     if best.name == "dense":
         return "use DDP as it is: no pipeline reaches the same loss much sooner"
     if best.name == "one rank alone":
         return "train on one machine: on this network, more ranks save little or no time"
     next_step = suggest_sqrt4(rows, computing) if best.name == "sqrt8" else []
-    return "\n".join(["soonest at the same loss:", f"  {format_attach(best, texts)}", *next_step])
+    return "\n".join(["fastest to reach the same loss:", f"  {format_attach(best, texts)}", *next_step])
 
 
 def advise_on_throughput(rows: list[Candidate], computing: float | None) -> str:

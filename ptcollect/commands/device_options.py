@@ -10,10 +10,18 @@ import typer
 from ptcollect.measure.devices import select_device
 
 DeviceOption = Annotated[
-    str, typer.Option("--device", metavar="TYPE", help="cpu, cuda ... Default: a GPU if every local rank can have one.")
+    str,
+    typer.Option(
+        "--device",
+        metavar="TYPE",
+        help="Device type, such as cpu or cuda. Default: a GPU if there is one for every local rank.",
+    ),
 ]
 BackendOption = Annotated[
-    str, typer.Option("--backend", metavar="NAME", help="As for init_process_group. Default: the device's.")
+    str,
+    typer.Option(
+        "--backend", metavar="NAME", help="Backend for init_process_group. Default: the device's default backend."
+    ),
 ]
 
 

@@ -28,9 +28,9 @@ LAST_WORD_SECONDS = 3.0
 
 
 def doctor(
-    timeout: Annotated[float, typer.Option(min=1.0, help="Seconds that each step waits for other ranks.")] = 20.0,
+    timeout: Annotated[float, typer.Option(min=1.0, help="Seconds that each check waits for other ranks.")] = 20.0,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Also write everything found to FILE (rank 0).")
+        Path | None, typer.Option("--json", metavar="FILE", help="Also write all results to FILE (on rank 0).")
     ] = None,
     device_name: DeviceOption = "",
     backend: BackendOption = "",
@@ -50,7 +50,7 @@ def doctor(
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--json") from None
     if first and sys.stderr.isatty():
-        sys.stderr.write("looking at all ranks, and at what is between them\n")
+        sys.stderr.write("checking all ranks and the connections between them\n")
     faulthandler.dump_traceback_later(STEPS * timeout + 10, exit=True)  # a wait inside C++ ends in no other way
     meeting: Meeting | None = None
     examination: Examination | None

@@ -161,7 +161,13 @@ class _Job:
                 ranks_per_node=group.ranks_per_node,
                 backend="nccl",
             )
-            row = replace(row, warnings=(*row.warnings, "its ranks behave differently, so no overlap is counted"))
+            row = replace(
+                row,
+                warnings=(
+                    *row.warnings,
+                    "its ranks run different operations, so the prediction assumes no overlap with backward",
+                ),
+            )
         if has_twins and not self.is_hsdp:  # DDP averages the gradients within each node at every step
             node = replace(self, world=replace(self.world, size=node_size))
             row = _add_rows(row, node.predict_line(name, read_pipeline("dense"), check="off"))

@@ -19,7 +19,8 @@ _NVLINK_NOTE = (
     "PCIe machines range from 3 to 46 GB/s."
 )
 _ONE_NODE_NOTE = (
-    "There is one node, so this rate is used within it. If it is that of the network, pass --inside-bandwidth."
+    "There is one node, so this rate is used within it. If it is the bandwidth between nodes, also pass "
+    "--inside-bandwidth."
 )
 
 
@@ -92,7 +93,7 @@ class NetworkOptions:
         if self.ranks_per_node == world:
             if not has_inside_rate and self._select("--bandwidth", "--link"):
                 return self._build_one_node(between, world)
-            fix = "One node takes --inside-bandwidth and --inside-latency; for several, lower --ranks-per-node."
+            fix = "For one node, pass --inside-bandwidth and --inside-latency; for several, lower --ranks-per-node."
             notes += self._note_unused((*_BETWEEN, "--link"), fix)
         if self.ranks_per_node == 1:
             notes += self._note_unused(_INSIDE, "Each node has one rank; pass --bandwidth and --latency.")
@@ -107,7 +108,7 @@ class NetworkOptions:
         has_inside_latency = "--inside-latency" in self.given
         if has_inside_latency or not self._select("--latency", "--link"):
             link = replace(link, latency=self._read_inside().latency)
-        notes = self._note_unused(("--latency",), "One node takes --inside-latency.") if has_inside_latency else []
+        notes = self._note_unused(("--latency",), "For one node, pass --inside-latency.") if has_inside_latency else []
         notes.append(_ONE_NODE_NOTE)
         return JobNetwork(two_level(link, link, world), world, notes)
 

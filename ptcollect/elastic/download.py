@@ -64,7 +64,9 @@ def fill_snapshot(
                     filled = 0
                     while filled < len(chunk):
                         if not (data := response.read1(len(chunk) - filled)):
-                            raise ConnectionError("the server broke off")
+                            raise ConnectionError(
+                                "the worker that serves the state closed the connection before the download finished"
+                            )
                         chunk[filled : filled + len(data)] = data
                         filled += len(data)
                         received[index] += len(data)
@@ -91,7 +93,7 @@ def fill_snapshot(
             if sum(received) > progress:
                 progress, deadline = sum(received), time.monotonic() + timeout
             elif time.monotonic() > deadline:
-                raise TimeoutError(f"the server was silent for {timeout:g} s")
+                raise TimeoutError(f"the worker that serves the state sent no data for {timeout:g} s")
             report(progress, total)
     finally:
         ended.set()

@@ -34,16 +34,18 @@ def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) 
     local = own_address(head) if not host or host in _WILDCARDS else host
     public, port = (local, None) if advertise in ("", None) else split_address(advertise, "lighthouse(advertise=...)")
     if public in _WILDCARDS:
-        raise ValueError(f"lighthouse(advertise=...): expected an address that others can dial, got {advertise!r}")
+        raise ValueError(
+            f"lighthouse(advertise=...): expected an address that other workers can connect to, got {advertise!r}"
+        )
     if port and not ports[0]:
         raise ValueError(
-            f"lighthouse(advertise={advertise!r}): a port needs ports=, such as range(29600, 29603); it is forwarded "
-            "to the first of them"
+            f"lighthouse(advertise={advertise!r}): an address with a port needs ports=, such as range(29600, 29603); "
+            "the advertised port must be forwarded to the first of these local ports"
         )
     offset = port - ports[0] if port else 0
     if port and not all(0 < each + offset < 2**16 for each in ports):
         raise ValueError(
-            f"lighthouse(advertise={advertise!r}): ports= would be forwarded from {min(ports) + offset} to "
-            f"{max(ports) + offset}; expected ports from 1 to 65535"
+            f"lighthouse(advertise={advertise!r}): with these ports=, the advertised ports would range from "
+            f"{min(ports) + offset} to {max(ports) + offset}; expected ports from 1 to 65535"
         )
     return ListenAddress(host or local, local, public, offset)

@@ -43,8 +43,8 @@ def check_saved_shapes(saved: Mapping[str, Tensor], params: Mapping[str, Tensor]
         expected, got = (tuple(local(each[name]).shape) if name in each else "absent" for each in (params, saved))
         if expected != got:
             raise PipelineError(
-                f"rounds(state=...): {name!r} is {expected} among the trained parameters and {got} in the state; pass "
-                "the rounds.state that was saved with this model"
+                f"rounds(state=...): shape mismatch: {name!r} is {expected} among the trained parameters but {got} in "
+                "the state; pass the rounds.state that was saved with this model"
             )
 
 

@@ -63,17 +63,22 @@ class Identity:
         """Return why a process with this identity must not adopt the state of `running`, or None if it may."""
         if (self.name and self.name != running.name) or (self.trained and self.id != running.id):
             return (
-                f"it belongs to {self}, the members to {running}; give each run its own lighthouse, or start without "
-                "state= and run= to join theirs"
+                f"it belongs to {self}, but the other workers belong to {running}; give each run its own lighthouse, "
+                "or start without state= and run= to join their run"
             )
         if self.pipeline != running.pipeline:
-            return "the others run another pipeline, or another version of ptcollect; start with theirs"
+            return "the other workers run a different pipeline or ptcollect version; use the same on all workers"
         if self.parts != running.parts:
             return (
-                f"this island holds the model in {self.parts} parts, the others in {running.parts}; FSDP2 shards are "
-                "averaged one by one, so start every island with as many ranks"
+                f"this island (replica group) splits the model into {self.parts} shards, but the others into "
+                f"{running.parts}; FSDP2 shards are averaged separately, so start every island with the same number of "
+                "ranks"
             )
-        return "the others train another model" if self.model != running.model else None
+        return (
+            "the other workers train a different model; build the same model on all workers"
+            if self.model != running.model
+            else None
+        )
 
 
 def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
@@ -105,10 +110,10 @@ def find_difference(here: Mapping[str, str], there: Mapping[str, str]) -> str | 
     """Return the first difference between two models, each given as name -> shape and dtype."""
     if names := here.keys() ^ there.keys():
         return (
-            f"{min(names)!r} takes part here or with the others, not with both; build the same model and freeze the "
-            "same parameters on all processes before pc.rounds(...)"
+            f"{min(names)!r} is synchronized either by this worker or by the others, but not by both; build the same "
+            "model and freeze the same parameters on all processes before pc.rounds(...)"
         )
     for name, kind in here.items():
         if kind != there[name]:
-            return f"{name!r} is {kind} here and {there[name]} on the others; build the same model"
+            return f"{name!r} is {kind} here and {there[name]} on the other workers; build the same model"
     return None

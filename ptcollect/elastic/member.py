@@ -51,7 +51,10 @@ _MAX_CONTRIBUTORS = 4096
 _PROGRESS_SECONDS = 2.0
 _WARNING_SECONDS = 60.0
 _ANSWER_SECONDS = 300.0
-_NO_QUORUM = "the lighthouse waits for its min_replicas or a majority, or a joiner is still downloading"
+_NO_QUORUM = (
+    "the lighthouse is waiting for min_replicas workers or a majority, or a joining worker is still downloading the "
+    "state"
+)
 
 
 class Rounds:
@@ -100,8 +103,8 @@ class Rounds:
         self._me = ""  # this process's name among its peers
         # Why there is no round yet; not the error itself, which would keep copies of the parameters alive.
         self._hindrance = (
-            "nobody told who is there; a lighthouse waits for its min_replicas, and for members that are in a round: "
-            "raise patience= if rounds take this long"
+            "the lighthouse has not formed a quorum; it waits for min_replicas workers, and for workers that are still "
+            "in a round. Start more workers, or raise patience= if rounds take this long"
         )
 
     def _start(self, state: State | None, *, new: bool, patience: float) -> None:
@@ -121,7 +124,10 @@ class Rounds:
         run, work = saved.pop("run", {"id": UNKNOWN_ID, "name": "", "contributors": {}}), saved.pop("local", None)
         name = self._identity.name or run["name"]
         if run["name"] not in ("", name):
-            raise PipelineError(f"rounds(run={name!r}): the state belongs to run {run['name']!r}; load another one")
+            raise PipelineError(
+                f"rounds(run={name!r}): the state belongs to run {run['name']!r}; load a checkpoint of this run, or "
+                "omit run="
+            )
         self._identity = replace(self._identity, id=run["id"], name=name, place=saved.pop("made at", ""), trained=True)
         self._contributors, averaged = run["contributors"], saved.pop("buffers", {})
         self._buffers = {name: averaged.get(name, buffer) for name, buffer in self._buffers.items()}
@@ -169,7 +175,7 @@ class Rounds:
             "rounds: %s, so this worker has not synchronized in the %.0f s since %s; the last cause: %s",
             problem,
             time.monotonic() - (self._last_round or self._created),
-            "its last good round" if self._last_round else "it started",
+            "its last successful round" if self._last_round else "it started",
             cause,
         )
 
@@ -223,7 +229,9 @@ class Rounds:
             if self._under_way not in (None, self._question):
                 longest = max(longest, time.monotonic() - idle)
             elif self._island.sum((idle := time.monotonic()) > deadline + longest):
-                raise TimeoutError(f"rounds: no beginning for {self._every + patience:g} s: {self._hindrance}")
+                raise TimeoutError(
+                    f"rounds: could not start or join a run within {self._every + patience:g} s: {self._hindrance}"
+                )
             if self._under_way is None:
                 self._next = 0.0
             self._advance()
@@ -268,8 +276,8 @@ class Rounds:
                     yield from self._catch_up(source, newest + 1)
                 else:
                     self._hindrance = (
-                        "nobody had a state to begin with; give new=True to the processes of a new run, or state= from "
-                        "a checkpoint"
+                        "no worker has a state to start from; pass new=True on the workers of a new run, or state= "
+                        "from a checkpoint"
                     )
             yield None
 
@@ -281,8 +289,8 @@ class Rounds:
         if self._island.sum(bad_name is not None):
             raise NonFiniteError(
                 f"rounds: {'a parameter of another rank' if bad_name is None else repr(bad_name)} is not finite after "
-                f"{self._state['step']} rounds, so this process has nothing to give; start it again, without new=True, "
-                "to resume from the other workers' parameters"
+                f"{self._state['step']} rounds, so this process is leaving the run; restart it without new=True to "
+                "resume from the other workers' parameters"
             )
         sent = self._snapshot({**params, **self._restore_nan_buffers(buffers)})
         own, steps = self._weight, self._steps
@@ -367,7 +375,7 @@ class Rounds:
         self._in_doubt = True  # from here on, some members may commit this round while others fail
         SameEverywhere().update(new, None, group=group)
         if not all(all_finite(local(new[name])) for name in self._anchor):
-            raise NonFiniteError("the round came to numbers that are not finite")
+            raise NonFiniteError("the round produced parameters that are not finite (NaN or Inf)")
         return new, state
 
     def _catch_up(self, source: str, rounds: int) -> Program:
@@ -384,7 +392,7 @@ class Rounds:
         running = Identity.decode(newest["made at"])
         conflict = find_difference(self._island.describe_model(), newest["model"])
         if conflict := conflict or self._identity.find_conflict(running):
-            raise PipelineError(f"rounds: this process is refused: {conflict}")
+            raise PipelineError(f"rounds: this process cannot join the run: {conflict}")
         # Local work and residuals are kept, unless a round that this process did not commit has included them.
         counted = newest["contributors"].get(str(self._member), -1) > self._state["step"]
         lost = self._island.sum(counted or self._in_doubt or self._state["step"] < 0) > 0

@@ -184,7 +184,8 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             folder = _name_folder(os.path.realpath(path) if Path(path).is_symlink() else path)
             if not (load_parts(handle, f"{folder}/step-{step}") or load_parts(handle, folder)):  # format 2 had no steps
                 raise PipelineError(
-                    f"the state of {handle!r} belongs in {folder}/step-{step}; copy that folder with the checkpoint"
+                    f"cannot find the state of {handle!r} in {folder}/step-{step}; copy that folder together with the "
+                    "checkpoint"
                 )
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:

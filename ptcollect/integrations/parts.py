@@ -96,7 +96,9 @@ def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDE
 def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
     """Log that `checkpoint` was written without ptcollect."""
     if handle.pipeline.stateful:
-        logging.getLogger("ptcollect").warning("%s has no state of %r: it starts fresh", checkpoint, handle.pipeline)
+        logging.getLogger("ptcollect").warning(
+            "%s has no state of %r: the pipeline starts from its initial state", checkpoint, handle.pipeline
+        )
 
 
 def _name_part(group: int, rank: int, ranks: int) -> str:
@@ -172,20 +174,22 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
         if not report.steps:
             missing = _name_part(report.group, 0, handle.slot.ranks)
             raise PipelineError(
-                f"rank {rank} finds no part of {handle!r} in {folder}, and other ranks do; copy its own part or "
-                f"{missing} there, or delete the folder on all machines for a fresh state"
+                f"rank {rank} finds no state file of {handle!r} in {folder}, but other ranks do; copy that rank's file "
+                f"or {missing} there, or delete the folder on all machines for a fresh state"
             )
         if report.missing and any(each.has_others for each in reports if each.group == report.group):
             raise PipelineError(
                 f"rank {rank} needs {report.missing} to resume on fewer ranks; copy it to that rank's disk. If it is "
-                "lost, put the first rank's part on all disks and delete the others, to resume from that"
+                "lost, put the first rank's state file on all disks and delete the other ranks' files, to resume from "
+                "the first rank's state"
             )
         for path, step in report.steps.items():
             other, expected = first.setdefault(report.group, (path, step))
             if step != expected and not (may_differ and are_in_one_round(handle.pipeline, (step or 0, expected or 0))):
                 raise PipelineError(
-                    f"{path} is of step {step}, and {other} is of step {expected}; resume from a checkpoint that all "
-                    "ranks completed, or delete all parts but the first rank's to resume from that"
+                    f"{path} was saved at step {step}, but {other} at step {expected}; resume from a checkpoint that "
+                    "all ranks completed, or delete all state files except the first rank's to resume from that rank's "
+                    "state"
                 )
 
 

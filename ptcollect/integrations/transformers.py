@@ -167,7 +167,8 @@ def _warn_of_changed_weights(
     if modes == list_modes() and not before.read().equal(Sample(weights).read()):  # a change of mode may move weights
         warn_caller(
             "ptcollect: a callback has changed the weights in on_evaluate, and restoring this rank's replica undoes "
-            "that. An EMA that it swaps out there would be trained on; pass average_for_evaluation=False",
+            "that. If the callback swaps EMA weights out in on_evaluate, training would continue from the EMA "
+            "weights; pass average_for_evaluation=False",
             RuntimeWarning,
         )
     return control

@@ -47,7 +47,7 @@ def _load_library() -> ctypes.CDLL | str:
     # In an editable install the sources can change under the library, and with them the layout of its arguments.
     checksum = zlib.crc32(b"".join(source.read_bytes() for source in sorted(_FOLDER.glob("*.[ch]"))))
     if library.ptcollect_checksum() % 2**32 != checksum:
-        return f"the kernels were built from other sources; {_REBUILD}"
+        return f"the kernels were built from a different version of the source code; {_REBUILD}"
     return library
 
 

@@ -44,8 +44,8 @@ def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], 
     except RuntimeError as error:
         ddp._comm_hooks = others
         raise PipelineError(
-            "attach: this DDP module has a communication hook already, and DDP accepts only one; leave the other "
-            'out (compress("fp16") and low_rank() do what the hooks of torch do)'
+            "attach: this DDP module has a communication hook already, and DDP accepts only one; remove your "
+            'register_comm_hook call (compress("fp16") and low_rank() replace PyTorch\'s built-in hooks)'
         ) from error
     return partial(_restore_reducer, ddp, hook)
 
@@ -180,7 +180,7 @@ def _refuse_uneven_inputs(ddp: Any, *, has_joined: bool) -> None:
     if count := int(joined):
         _disabled[ddp].in_join = False
         raise PipelineError(
-            f"ddp.join(): {count} of the ranks ran out of inputs, and DDP cannot stand in for them while attach has "
-            "switched off its all-reduce; pad or drop the last batches, so that all ranks take the same number of "
-            "steps. With a gradient pipeline, Join([handle]) works"
+            f"ddp.join(): {count} of the ranks ran out of inputs, and DDP cannot shadow their collectives because "
+            "attach has disabled its all-reduce; pad or drop the last batches, so that all ranks take the same number "
+            "of steps. With a gradient pipeline, Join([handle]) works"
         )

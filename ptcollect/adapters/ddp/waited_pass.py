@@ -66,7 +66,9 @@ class WaitedPass(BackwardPass):
             self._run_part()
         else:  # no pipeline call is running, so only this timer can end an undetected wait
             seconds = max(each.timeout for each in members_of(self.binding.group)).total_seconds()
-            error = PipelineError(f"{self.hook!r}: no further bucket came within {seconds:g} s; {UNSEEN_WAIT}")
+            error = PipelineError(
+                f"{self.hook!r}: DDP delivered no further gradient bucket within {seconds:g} s; {UNSEEN_WAIT}"
+            )
             self._timer = threading.Timer(seconds, self._fail, [error])
             self._timer.daemon = True
             self._timer.start()
@@ -98,13 +100,14 @@ class WaitedPass(BackwardPass):
         if self.arrivals.open and not self.hook.pipeline.leafwise:
             reason = "a stage needs the gradients of all buckets"
         elif self.arrivals.open and self._started:
-            reason = "the first one was not waited for, so all are sent in one call"
+            reason = "the first bucket was not waited for, so all buckets are sent in one call"
         elif is_any_open(self._ahead if self._started else list_passes(self.binding.group)):
-            reason = "the call of another module on the same group waits for backward"
+            reason = "another module's pipeline call on the same process group is waiting for backward to continue"
         else:
             return
         raise PipelineError(
-            f"{self.hook!r}: cannot wait for a bucket, because {reason}; return future.then(callback) without waiting"
+            f"{self.hook!r}: cannot wait for a bucket, because {reason}; return future.then(callback) from your hook "
+            "without waiting"
         )
 
     def _run_part(self) -> None:
@@ -117,7 +120,12 @@ class WaitedPass(BackwardPass):
             if self._is_void:
                 self._fill_buckets()
         except TreeMismatchError as error:
-            self._fail(TreeMismatchError(f"{error}. This rank waits for DDP's buckets; all ranks must, or none"))
+            self._fail(
+                TreeMismatchError(
+                    f"{error}. This rank's DDP hook calls wait() on each bucket's future; either all ranks or none "
+                    "must do so"
+                )
+            )
         except BaseException as error:  # DDP waits for the futures, so they must complete after any error
             self._fail(self.arrivals.failure or error)
         else:

@@ -30,27 +30,39 @@ def check_for_shards(pipeline: Pipeline) -> None:
     pipeline = remove_node_levels(pipeline)
     for part in pipeline.walk():
         if isinstance(part, AfterReducer) and part.keepers:
-            _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")
+            _refuse(
+                part,
+                "a stage after the reducer cannot keep state in FSDP2's reduce-scatter, so move that state to the "
+                "optimizer",
+            )
     for stage in pipeline.all_stages():
         if isinstance(stage, Compress) and stage.is_scheduled:
             raise PipelineError(
-                f"sync_fsdp: {stage!r} cannot run between shards, whose layout is planned for known codecs; list them "
-                'with piecewise, as in piecewise({0: "bf16", 100: "sqrt8"})'
+                f"sync_fsdp: {stage!r} cannot run between shards, where all codecs of a schedule must be known in "
+                f'advance; list them with piecewise, as in piecewise({{0: "bf16", 100: "sqrt8"}})'
             )
         if isinstance(stage, FunctionTransform) and stage.stateful:
-            _refuse(stage, "reduce gives each rank only its shard of the mean, so a state that uses it would be wrong")
+            _refuse(
+                stage,
+                "reduce gives each rank only its shard of the mean, so state that the transform computes from it "
+                "would be wrong",
+            )
         if not stage.elementwise and isinstance(stage, Pipeline) and not stage.communicates:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:
             _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
     levels = [part.wrapper for part in pipeline.walk() if _adds_level(part)]
     if levels and needs_parameters(pipeline):
-        _refuse(levels[0], "error_feedback, partition and piecewise choose their own levels, so leave it out")
+        _refuse(
+            levels[0],
+            "error_feedback, partition and piecewise choose their own levels of hierarchical reduction, so remove "
+            "this stage",
+        )
     if len(levels) > 1:
-        _refuse(pipeline, "there are at most two levels")
+        _refuse(pipeline, "hierarchical reduction supports at most two levels")
     repeats = any(sum(step.communicates for step in part.sequence()) > 1 for part in pipeline.walk())
     if repeats or not pipeline.consensus:
-        _refuse(pipeline, "every gradient needs exactly one reducer")
+        _refuse(pipeline, "every gradient needs exactly one reducer, which must give all ranks the same result")
 
 
 def _refuse(stage: object, reason: str) -> NoReturn:

@@ -128,9 +128,9 @@ class ShardResiduals:
         )
         if size > share:
             warn_caller(
-                f"{owner}: each rank keeps {size / 1e9:.3g} GB of residuals, and twice that during backward, which is "
-                f"more than the {share / 1e9:.3g} GB of its weights, gradients and Adam's state. To keep none, use "
-                '"sqrt8"; under HSDP, the residuals are sharded too',
+                f"{owner}: each rank keeps {size / 1000000000.0:.3g} GB of residuals, and twice that during backward, "
+                f"which is more than the {share / 1000000000.0:.3g} GB of its weights, gradients and Adam's state. To "
+                'avoid residuals, use "sqrt8"; under HSDP, the residuals are sharded too',
                 RuntimeWarning,
             )
 
@@ -143,8 +143,9 @@ def warn_of_stages(state: State, layout: ModelLayout) -> None:
     world, saved = dist.get_world_size(), read_world_size(state, dist.get_world_size())
     if saved != world and state["step"] and count_holders(layout) < world:
         warn_caller(
-            f"the checkpoint is of {saved} ranks, and this model is on only some of {world}. If the others hold other "
-            "pipeline stages, its residuals are not restored correctly; call reset() on the handle to drop them",
+            f"the checkpoint is of {saved} ranks, and this model is on only some of the current {world} ranks. If the "
+            "other ranks hold other pipeline-parallel stages, the error-feedback residuals are not restored "
+            "correctly; call reset() on the handle to drop them",
             RuntimeWarning,
         )
 
@@ -190,7 +191,8 @@ def take_means(
         if residual.shape not in (params[name].shape, (math.prod(params[name].shape),)):  # packed ones are flat
             raise PipelineError(
                 f"expected a residual of shape {params[name].shape} for {name!r}, got {tuple(residual.shape)}; load "
-                "the state into the model that it was saved from, with as many shards along any dim but the first"
+                "the state into the model that it was saved from, and keep the number of shards unchanged for "
+                "parameters that are sharded along a dim other than 0"
             )
     return own | {"residual": others}, average_over_shards(whole, params, unit)
 

@@ -107,7 +107,10 @@ def sync_fsdp(
     Options.read(options, reads_scale=False)
     pipeline = read_fsdp_pipeline(pipeline, model)
     if group is not ... and weights is not None:
-        raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")
+        raise TypeError(
+            "sync_fsdp(weights=...): replicas exchange no weights; weights= compresses the all-gather between shards, "
+            "so pass it to a sync_fsdp call without group="
+        )
     layout = describe_model(model)
     check_model_rules(pipeline, layout, None if group is ... else group)
     handle = ShardSync(pipeline, layout, weights, options) if group is ... else FSDPSync(pipeline, layout, options, {})
@@ -127,13 +130,13 @@ def read_fsdp_pipeline(pipeline: Pipeline | str, model: torch.nn.Module) -> Pipe
     pipeline = read_gradient_pipeline("sync_fsdp", pipeline, model, takes="pipeline, model, group")
     if not pipeline.communicates or not all(reducer.consensus for reducer in pipeline.reducers()):
         raise PipelineError(
-            f"sync_fsdp({pipeline.as_typed}, ...): it leaves ranks with different gradients, and replicas need the "
-            "same on all; use a pipeline that reaches consensus, such as average()"
+            f"sync_fsdp({pipeline.as_typed}, ...): the pipeline leaves ranks with different gradients, but replicas "
+            "need identical ones; use a pipeline that gives all ranks the same result, such as average()"
         )
     if not fsdp_modules(model):
         raise TypeError(
             f"sync_fsdp(pipeline, model, group): {type(model).__name__} is not sharded by FSDP2; call "
-            'fully_shard(module, mesh=mesh["shard"]) on its layers and on itself first (the older '
+            'fully_shard(module, mesh=mesh["shard"]) on its layers and on the root module first (the older '
             "FullyShardedDataParallel is not supported)"
         )
     return pipeline

@@ -28,17 +28,25 @@ MARK_RANK_LOCAL = (
     "Mark parameters that belong to one rank with "
     "DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, names)"
 )
-_USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
+_USE_THE_HOOK = (
+    "register the pipeline as DDP's communication hook instead,\n"
+    "    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
+)
 _WRAP_FIRST = (
     "call attach after wrapping the model, not before:\n"
     "    ddp = DistributedDataParallel(model)\n"
     "    handle = pc.attach(pipeline, ddp, optimizer)"
 )
-_CONFINE_DDP = 'build DDP with a process_group of the other ranks, or use pc.attach(..., group="nodes")'
+_CONFINE_DDP = (
+    "build DDP with a process_group that excludes the ranks that the pipeline synchronizes with, or use "
+    'pc.attach(..., group="nodes")'
+)
 _FIXES = {
-    "DDP": "use pc.attach(pipeline, ddp, optimizer), which replaces that",
-    "FSDP": "use pc.attach(pipeline, model, optimizer), which replaces that",
-    "FullyShardedDataParallel": 'give it the shards alone: fully_shard(module, mesh=mesh["shard"]) on every module',
+    "DDP": "use pc.attach(pipeline, ddp, optimizer), which replaces DDP's all-reduce",
+    "FSDP": "use pc.attach(pipeline, model, optimizer), which replaces FSDP's gradient averaging",
+    "FullyShardedDataParallel": (
+        'restrict FSDP to the shard dim of the mesh: call fully_shard(module, mesh=mesh["shard"]) on every module'
+    ),
 }
 
 
@@ -67,7 +75,7 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
             )
         if len(ranks) > 1:
             has_local_steps = pipeline.works_on == "parameters"
-            cost = "no step is local and no traffic is saved" if has_local_steps else "they are sent twice"
+            cost = "every step still communicates and no traffic is saved" if has_local_steps else "they are sent twice"
             owner, fix = f"{caller}({pipeline.as_typed}, ...)", _FIXES[wrapper.kind]
             if wrapper.kind == "DDP" and ranks < wrapper.averages:
                 fix = _CONFINE_DDP
@@ -144,6 +152,6 @@ def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | Non
     for ddp in () if layout.module is None else layout.module.modules():
         if isinstance(ddp, DistributedDataParallel) and find_peers(pipeline, group) <= find_ddp_ranks(ddp):
             raise PipelineError(
-                f"overlap({pipeline.as_typed}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}"
-                "or leave DDP out"
+                f"overlap({pipeline.as_typed}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or do not "
+                "wrap the model in DDP"
             )

@@ -67,17 +67,17 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
             del unmatched[chosen[-1]]
             covered |= names
         elif entry.get("is_given", entry["in_use"]) and not (names and names <= covered):
-            given = ", ".join(f"{each['class']} {each['sizes']}" for each in unmatched.values()) or "no other"
+            given = ", ".join(f"{each['class']} {each['sizes']}" for each in unmatched.values()) or "no other optimizer"
             problem = (
                 f"the checkpoint has the state of {entry.get('class', 'an optimizer')} with parameter groups of sizes "
-                f"{entry['sizes']}, and attach knows {given}"
+                f"{entry['sizes']}, but attach was given {given}"
             )
             advice = "build the optimizers that were in use and pass them to attach before loading"
             held = {name for each in unmatched.values() for group in each["parameters"] for name in group}
             if not (names and names <= held | covered):
                 raise PipelineError(f'{problem}; {advice}, or load only state["pipeline"]')
             # It may have been saved just after its successor was built.
-            warn_caller(f"{problem}, which do not get that state. If they should, {advice}", RuntimeWarning)
+            warn_caller(f"{problem}, so that state is not loaded. To load it, {advice}", RuntimeWarning)
     return pairs[::-1]
 
 
@@ -112,7 +112,7 @@ def check_weights(weights: Leaves, tensors: Leaves) -> None:
         shape = tuple(local(tensors[name]).shape) if name in tensors else None
         if shape != weight.shape:
             raise PipelineError(
-                f"the checkpoint has {name!r} with shape {tuple(weight.shape)}, and the model has {shape}; load it "
+                f"the checkpoint has {name!r} with shape {tuple(weight.shape)}, but the model has {shape}; load it "
                 "into the model that it was saved from"
             )
 
@@ -167,8 +167,9 @@ def _mark(value: Any, params: list[Any]) -> State:
             return mark_dtensor(local(value), index)
     if not on_mesh:
         raise PipelineError(
-            f"the optimizer's state holds a DTensor on {value.device_mesh}, where it has no parameter; save each "
-            "rank's model and optimizer yourself, beside consolidate(handle.pipeline, handle.state)"
+            f"the optimizer's state holds a DTensor on {value.device_mesh}, but none of its parameters is on that "
+            "mesh; save each rank's model and optimizer yourself, together with "
+            "consolidate(handle.pipeline, handle.state)"
         )
     return mark_dtensor(local(value), on_mesh[0], layout)
 

@@ -14,7 +14,7 @@ from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.interpreters.runtime.control import gather_counts
 
-_ADVICE = "to resume exactly, save handle.state_dict() with gather=True, which first brings all ranks to one step"
+_ADVICE = "to resume exactly, save handle.state_dict() with gather=True, which first brings all ranks to the same step"
 
 
 def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: BeforeWrite) -> int:
@@ -31,10 +31,16 @@ def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: Befo
     last = max(steps)
     if all(map(pipeline.quiet, range(min(steps), last))):
         return last
-    problem = f"the ranks have loaded checkpoints of the steps {sorted(set(loaded))}, with a round between them"
+    problem = (
+        f"the ranks have loaded checkpoints of the steps {sorted(set(loaded))}, with a synchronization round between "
+        "those steps"
+    )
     if max(loaded) - min(loaded) > pipeline.period or not all(each.consensus for each in pipeline.reducers()):
-        raise PipelineError(f"{problem}; load the files of one save on all ranks, and {_ADVICE}")
-    warn_caller(f"{problem}. The late ranks continue from the weights of the others; {_ADVICE}", RuntimeWarning)
+        raise PipelineError(f"{problem}; load files from the same checkpoint on all ranks, and {_ADVICE}")
+    warn_caller(
+        f"{problem}. The ranks with older checkpoints continue from the weights of the other ranks; {_ADVICE}",
+        RuntimeWarning,
+    )
 
     weights.apply_edits()
     params = {name: local(param).detach() for name, param in weights.select_shared().items()}

@@ -84,13 +84,17 @@ class Meetings:
             self.postponed = 0
             return True
         if obstacle.is_urgent:
-            raise CallMismatchError(f"another rank has been interrupted, and waits in {obstacle.name} instead")
+            raise CallMismatchError(
+                f"another rank has been interrupted, and waits in {obstacle.name} instead of joining this "
+                "synchronization round; check that rank's log"
+            )
         if not obstacle.is_proven:
             self._warn(
                 "timing",
-                "a round is postponed, because a rank that has dropped gradients or a step has stood still for some "
-                "seconds and may be waiting for this one. If it is only slow, the result depends on timing; to rule "
-                "that out, call optimizer.zero_grad() and optimizer.step() in place of a skip",
+                "a round is postponed, because a rank that discarded gradients or skipped a step has made no progress "
+                "for several seconds and may be waiting for this one. If it is only slow, the result depends on "
+                "timing; to rule that out, call optimizer.zero_grad() and optimizer.step() instead of skipping the "
+                "step",
             )
         self.postponed += 1
         if self.postponed <= max(self._pipeline.period, _LEAST_PATIENCE):
@@ -102,8 +106,8 @@ class Meetings:
         self._warn(
             "postponed",
             f"a round has been postponed by {self.postponed} steps, because another rank is in {obstacle.name} "
-            "instead. No rank is synchronized until that one steps again; if it has no batch to train on, call "
-            "optimizer.zero_grad() and optimizer.step() there",
+            "instead of optimizer.step(). No rank is synchronized until that rank steps again; if it has no batch to "
+            "train on, call optimizer.zero_grad() and optimizer.step() there",
         )
         return False
 

@@ -107,10 +107,10 @@ def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assemble
     if has_gaps:
         warn_caller(
             f"each rank of a node kept one slice of the state of {handle.pipeline.as_typed}, and the checkpoint of "
-            f"step {handle.steps} lacks some slices, because not all ranks have saved theirs. Those restart from "
-            "the first rank's weights, with zero momentum and residuals. To resume exactly, call handle.state_dict() "
-            "on all ranks and write the file on the first, or save with gather=False on all ranks; with other nodes, "
-            "load such a folder before the first step",
+            f"step {handle.steps} lacks some slices, because not all ranks have saved theirs. The missing slices "
+            "restart from the first rank's weights, with zero momentum and residuals. To resume exactly, call "
+            "handle.state_dict() on all ranks and write the file on the first rank, or save with gather=False on all "
+            "ranks; if the node layout has changed, load a gather=False checkpoint before the first step",
             RuntimeWarning,
         )
     return has_gaps

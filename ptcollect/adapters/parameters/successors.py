@@ -73,16 +73,16 @@ def select_entries(
         is_previous = optimizer in loaded and (own.kind, own.has_moments) == (previous.kind, previous.has_moments)
         if chosen and not own.has_moments and own.kind == previous.kind:
             warn_caller(
-                f"this {own.kind} was loaded without moments, so it resumes the optimizer that had not stepped when "
-                "the checkpoint was saved. If it is the one that was in use, load its saved state dict before the "
+                f"this {own.kind} was loaded without moments, so it is matched to the saved optimizer that had not "
+                "stepped yet. To resume the optimizer that was in use instead, load its saved state dict before the "
                 "handle's (with torch.distributed.checkpoint, use get_optimizer_state_dict), or load only the handle",
                 RuntimeWarning,
             )
         if different and not (chosen or is_previous):
             warn_caller(
                 f"the checkpoint was saved before the first step of a new optimizer, and this {own.kind} gets the "
-                "state of the previous one. To resume either without this warning, load the optimizer's own state dict "
-                "after attach and before the handle's",
+                "state of the previous one. To resume either optimizer without this warning, load the optimizer's own "
+                "state dict after attach and before the handle's",
                 RuntimeWarning,
             )
     return [entry for entry in saved if id(entry) not in dropped]

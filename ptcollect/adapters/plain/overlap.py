@@ -77,8 +77,8 @@ def overlap(
     refuse_inner_ddp(pipeline, layout, group)
     if not pipeline.consensus:
         raise PipelineError(
-            f"overlap({pipeline.as_typed}, ...): ranks would end with different bits, and replicas need the same "
-            "gradients on all ranks; use a pipeline that reaches consensus, such as average()"
+            f"overlap({pipeline.as_typed}, ...): ranks would end with gradients that are not bitwise identical, so the "
+            "replicas would drift apart; use a pipeline that gives all ranks the same result, such as average()"
         )
     options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
     Options.read(options, reads_scale=False)
@@ -90,8 +90,8 @@ def overlap(
     cut = next((name for name, p in params.items() if is_dtensor(p)), None)
     if cut is not None:
         raise PipelineError(
-            f"overlap({pipeline.as_typed}, ...): parameter {cut!r} is a DTensor; where FSDP2 shards the model write "
-            'sync_fsdp(pipeline, model, mesh["replicate"]), elsewhere sync_grads after backward'
+            f"overlap({pipeline.as_typed}, ...): parameter {cut!r} is a DTensor, which overlap does not support; under "
+            'FSDP2, use sync_fsdp(pipeline, model, mesh["replicate"]), and otherwise call sync_grads after backward'
         )
     check_model_rules(pipeline, layout, group)
     align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)

@@ -121,7 +121,9 @@ def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Grou
     except PipelineError:
         pass  # the pipeline call itself reports tensors that cannot be sent
     except TreeMismatchError as error:
-        raise TreeMismatchError(f"{error}; and call sync_grads before optimizer.step(), not after it") from None
+        raise TreeMismatchError(
+            f"{error}; also make sure to call sync_grads before optimizer.step(), not after it"
+        ) from None
     known.update({id(p): p for p in new.values()})
     drift = _drift_checks[known] = DriftCheck()
     return drift

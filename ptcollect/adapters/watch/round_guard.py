@@ -27,8 +27,8 @@ _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a 
 _INTERVALS = {"not local": 16, "undone": 64}  # steps between checks, after they have passed often enough
 _PASSES = {"not local": 16, "undone": 3}
 _ADVICE = (
-    "it has seen no step of a torch.optim.Optimizer that holds them. Pass the object whose step() updates the "
-    "weights to attach; if there is none, call remove(), and use sync_params after each update"
+    "attach has seen no step of a torch.optim.Optimizer that holds these weights. Pass the object whose step() updates "
+    "the weights to attach; if there is none, call remove(), and use sync_params after each update"
 )
 
 

@@ -42,7 +42,7 @@ SMALL_MODEL = 1 << 23
 
 _ROLLS_BACK = "rolls_back"  # format 5
 _OTHER_UPDATE = "the weights change without an optimizer step on the gradients in .grad"
-_OTHER_VALUES = "the loop clears gradients and then writes others, which may be made of them"
+_OTHER_VALUES = "the loop clears gradients and then writes others, which may be computed from the cleared ones"
 
 
 def is_large(params: Iterable[Tensor]) -> bool:
@@ -195,9 +195,9 @@ class StepState(StepListener):
         elif takes_memory and self._has_discarded:
             self._warn(
                 "memory",
-                "gradients have been discarded, so a second copy of the state is kept until each optimizer step. The "
-                "results are exact; to save that memory and the traffic, run the discarded backward passes under "
-                "no_sync()",
+                "gradients have been discarded, so a second copy of the pipeline state is kept until each optimizer "
+                "step. The results are exact; to save that memory and the traffic, run the discarded backward passes "
+                "under no_sync()",
             )
         return keeps_current and not self._is_lost
 
@@ -288,9 +288,10 @@ class StepState(StepListener):
         if self._is_lost:
             self._warn(
                 "memory",
-                "gradients were discarded without an optimizer step, for the first time. To save memory, the state "
-                "before them had not been kept, so their residuals restart from zero; it is kept from now on. A "
-                "backward pass under no_sync() never enters the state",
+                "gradients were discarded without an optimizer step, for the first time. The pipeline state could not "
+                "be rolled back, because no copy was kept (to save memory), so their residuals restart from zero. A "
+                "copy is kept from now on. To leave the state unchanged, run backward passes that you discard under "
+                "no_sync()",
             )
 
     def _check_mixing(self, params: Iterable[Tensor]) -> None:
@@ -299,8 +300,9 @@ class StepState(StepListener):
         if is_dtensor(param) and not self._mixing.was_replaced(param):  # other shards may show nothing
             self._warn(
                 "stop",
-                f"{_OTHER_VALUES}, and the cleared ones are missing from the state. Write the result as "
-                "param.grad = value, and not in place; then every backward pass stays in the state",
+                f"{_OTHER_VALUES}, but the pipeline state (such as residuals) was rolled back as if those were "
+                "unused. Assign the result with param.grad = value instead of writing it in place; then every "
+                "backward pass updates the state",
             )
         else:
             self._stop_rolling_back(_OTHER_VALUES)
@@ -316,8 +318,9 @@ class StepState(StepListener):
             self._is_active = False
             self._warn(
                 "stop",
-                f"{reason}, so from now on every synchronized backward pass stays in the state. Run those whose "
-                "gradients are not used under no_sync()",
+                f"{reason}, so from now on every synchronized backward pass updates the pipeline state (such as "
+                "residuals), even if its gradients are discarded. Run backward passes whose gradients are not used "
+                "under no_sync()",
             )
 
     def _warn(self, kind: str, message: str) -> None:

@@ -18,9 +18,9 @@ from ptcollect.commands.diagnostics.network import LARGE, check_group, check_pai
 STEPS = 8  # how many timeouts an examination can last at most, if everything that can hang does
 
 TIMED = {
-    "group": "made in {group:.0f} ms",
-    "all_reduce": "first {first all_reduce:.1f} ms, second {second all_reduce:.1f} ms; the values are right",
-    "ring_reduce": "first {first ring_reduce:.1f} ms, second {second ring_reduce:.1f} ms; the values are right",
+    "group": "created in {group:.0f} ms",
+    "all_reduce": "first {first all_reduce:.1f} ms, second {second all_reduce:.1f} ms; the values are correct",
+    "ring_reduce": "first {first ring_reduce:.1f} ms, second {second ring_reduce:.1f} ms; the values are correct",
 }
 """The message template of each timed check, filled in with the slowest rank's times."""
 
@@ -102,19 +102,19 @@ def _summarize_pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> 
         low, high = map(int, pair.split("-"))
         what = f"ranks {low} and {high} ({bound[low]} and {bound[high]}): {why}"
         fix = (
-            "a firewall or no route between these two (ports are picked at random: open all between the hosts), or "
-            "interfaces in different networks: set GLOO_SOCKET_IFNAME to one that both share"
+            "check for a firewall or a missing route between these two hosts (ports are chosen at random, so open all "
+            "of them); if their interfaces are in different networks, set GLOO_SOCKET_IFNAME to one on a shared network"
         )
         if why.startswith("not tried"):
-            fix = "the pairs before it took all the time there was: give a longer --timeout"
+            fix = "the checks of earlier pairs used up the timeout; pass a longer --timeout"
         findings.append(Finding("pairs", "failed", what, fix))
     good = {pair: times for report in reports.values() for pair, times in report.pairs.items() if pair not in broken}
     if good and not broken:
         latency, at = max((times["small"], pair) for pair, times in good.items())
         large, slowest = max((times["large"] / 2, pair) for pair, times in good.items())
         what = (
-            f"all {len(good)} can talk both ways; slowest: {latency * 1e6:.0f} us for 8 bytes there and back ({at}), "
-            f"{LARGE / large / 1e6:.0f} MB/s at 1 MiB ({slowest})"
+            f"all {len(good)} can send and receive; slowest: {latency * 1000000.0:.0f} us for an 8-byte round trip "
+            f"({at}), {LARGE / large / 1000000.0:.0f} MB/s at 1 MiB ({slowest})"
         )
         findings.append(Finding("pairs", "ok", what))
     return findings

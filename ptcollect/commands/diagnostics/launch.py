@@ -70,11 +70,11 @@ def read_launch(environment: Mapping[str, str]) -> Launch:
         return Launch(0, 1)
     if missing:
         present = ", ".join(name for name in VARIABLES if name not in missing)
-        fix = f"init_process_group() reads all four: {explain_launch(environment)}"
-        raise LaunchError("environment", f"{', '.join(missing)} not set, but {present}", fix)
+        fix = f"init_process_group() needs all four variables: {explain_launch(environment)}"
+        raise LaunchError("environment", f"{', '.join(missing)} not set; found only {present}", fix)
     rank, world_size, port = (_read_integer(name, environment) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
     if not 0 <= rank < world_size:
-        what = f"RANK={rank} with WORLD_SIZE={world_size}: ranks run from 0 to {world_size - 1}"
+        what = f"RANK={rank} with WORLD_SIZE={world_size}: expected a RANK from 0 to {world_size - 1}"
         fix = f"WORLD_SIZE counts processes, not hosts; {find_launcher(environment).numbering}"
         raise LaunchError("environment", what, fix)
     agent = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
@@ -93,7 +93,7 @@ def _read_integer(name: str, environment: Mapping[str, str]) -> int:
     try:
         return int(environment[name])
     except ValueError:
-        what = f"{name}={environment[name]!r} is not a whole number"
+        what = f"{name}={environment[name]!r} is not an integer"
         raise LaunchError("environment", what, explain_launch(environment)) from None
 
 
@@ -118,18 +118,24 @@ def connect(launch: Launch, timeout: float) -> Any:
 
 def _make_connection_error(launch: Launch, error: Exception, seconds: float) -> LaunchError:
     place = f"MASTER_ADDR={launch.address} MASTER_PORT={launch.port}"
-    what = f"rank {launch.rank} reaches no store at {place} ({seconds:.0f} s)"
+    what = f"rank {launch.rank} cannot reach the rendezvous store at {place} (waited {seconds:.0f} s)"
     if isinstance(error, socket.gaierror):
-        what = f"rank {launch.rank}: MASTER_ADDR={launch.address} is no name that this host can resolve"
-        fix = "give the address of rank 0's host, as the other hosts reach it, or add the name to /etc/hosts"
+        what = f"rank {launch.rank}: MASTER_ADDR={launch.address} cannot be resolved on this host"
+        fix = (
+            "set MASTER_ADDR to an address of rank 0's host that the other hosts can reach, or add the name to "
+            "/etc/hosts"
+        )
     elif launch.hosts_store and ("in use" in str(error) or "EADDRINUSE" in str(error)):
         what = f"rank 0 cannot listen on MASTER_PORT={launch.port}: it is in use"
-        fix = "another launch still runs on this host, or two ranks call themselves 0: end it, or take another port"
+        fix = (
+            "another job is still running on this host, or two processes have RANK=0; stop the other process, or use "
+            "another MASTER_PORT"
+        )
     elif launch.hosts_store:
         fix = "rank 0 hosts the store: MASTER_ADDR must be an address of rank 0's own host"
     else:
         fix = (
-            "rank 0, which hosts it, was not started or has ended, MASTER_ADDR or MASTER_PORT differ from rank 0's, or "
-            "a firewall closes that port"
+            "check that rank 0, which hosts the store, is running, that MASTER_ADDR and MASTER_PORT match rank 0's, "
+            "and that no firewall blocks that port"
         )
     return LaunchError("rendezvous", what, fix)

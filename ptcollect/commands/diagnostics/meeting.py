@@ -79,8 +79,8 @@ class Meeting:
             LaunchError: the decision did not arrive in time.
         """
         if not self._wait_for_key("decision", 2 * self.timeout + GRACE_SECONDS):
-            what = f"rank 0 never came; rank {self.launch.rank} waited {2 * self.timeout + GRACE_SECONDS:.0f} s"
-            fix = "rank 0 was not started or has ended early: look at its own output"
+            what = f"rank 0 never connected; rank {self.launch.rank} waited {2 * self.timeout + GRACE_SECONDS:.0f} s"
+            fix = "rank 0 was not started or exited early; check its output"
             raise LaunchError("ranks", what, fix)
         return bool(self.store.get("decision") == b"go")
 
@@ -112,8 +112,8 @@ class Meeting:
 
     def _describe_missing_report(self, rank: int) -> Finding:
         step = self.store.get(f"at/{rank}").decode() if self.store.check([f"at/{rank}"]) else "nothing yet"
-        what = f"{ranks([rank])} never reported back; the last it began: {step}"
-        return Finding(step, "failed", what, "it died or hangs there: look at its own output", fatal=True)
+        what = f"{ranks([rank])} never reported back; the last check that it started: {step}"
+        return Finding(step, "failed", what, "the rank crashed or hangs in that check; see its output", fatal=True)
 
     def dismiss(self, code: int) -> None:
         """On rank 0, publish the exit code, and briefly keep the store alive until the other ranks have read it."""

@@ -41,8 +41,10 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
     deadline = time.monotonic() + meeting.timeout
     for number, peer in enumerate(schedule_round_robin(rank, n)):
         if not meeting.wait_at_barrier(f"round {number}", 2 * patience):
-            what = f"rank {rank} waited in vain for all ranks to come to round {number} of the pairs"
-            fix = "a rank died or hangs: see who did not report back"
+            what = (
+                f"rank {rank} timed out waiting for all ranks to reach round {number} of the pairwise connection checks"
+            )
+            fix = "a rank crashed or hangs; check the output of the ranks that did not report back"
             report.findings.append(Finding("pairs", "failed", what, fix))
             break
         if peer is None:
@@ -50,7 +52,7 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
         pair = f"{min(rank, peer)}-{max(rank, peer)}"
         try:
             if time.monotonic() > deadline:
-                raise PairError("not tried: time was over")
+                raise PairError("not tried: the timeout had expired")
             report.pairs[pair] = _try_pair(meeting, peer, pair, patience)
         except PairError as error:
             report.broken_pairs[pair] = str(error)
@@ -88,7 +90,9 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
                 way = f"{size} bytes from rank {source} to rank {target}"
                 raise PairError(f"{way}: {first_line(error)}") from None
             if not torch.equal(buffer, content):
-                raise PairError(f"{size} bytes from rank {source} to rank {target}: other bytes arrived than were sent")
+                raise PairError(
+                    f"{size} bytes from rank {source} to rank {target}: the received data differs from the sent data"
+                )
         seconds[name] = min(time.monotonic() - start, seconds.get(name, math.inf))
     return {name: seconds[name] for name in ("small", "large")}
 
@@ -145,7 +149,7 @@ def _describe_failure(step: str, rank: int, error: Exception) -> Finding:
     if isinstance(error, AssertionError):
         return Finding(step, "failed", what, "versions of torch differ between ranks, or memory is faulty")
     fix = (
-        "every pair of ranks could talk before, so a rank died, a firewall limits the number of connections, or open "
-        "files are limited (ulimit -n)"
+        "every pair of ranks could connect earlier, so check for a crashed rank, a firewall that limits the number of "
+        "connections, or a low limit on open files (ulimit -n)"
     )
     return Finding(step, "failed", what, fix)
