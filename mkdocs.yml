@@ -9,32 +9,36 @@ nav:
       - Concepts: concepts.md
       - Which pipeline?: choosing.md
       - Is it helping?: helping.md
-  - Guides:
+      - Gallery: gallery.md
+  - Integrate:
       - Training: training.md
       - Frameworks: frameworks.md
       - Checkpoints: checkpoints.md
+      - Meshes and FSDP2: meshes.md
+      - Migration: migration.md
+  - Send less:
       - Compression: compression.md
-      - Fused kernels: kernels.md
-      - GPUs and NCCL: gpu.md
       - Recipes: recipes.md
       - Local SGD and DiLoCo: local_sgd.md
       - Long links: long_links.md
-      - Meshes and FSDP2: meshes.md
-      - Fault tolerance: elastic.md
       - Gossip: gossip.md
+  - Use the hardware:
+      - Fused kernels: kernels.md
+      - GPUs and NCCL: gpu.md
+  - Survive failures:
+      - Fault tolerance: elastic.md
       - Byzantine-robust aggregation: byzantine.md
+      - Troubleshooting: troubleshooting.md
+  - Predict and measure:
       - Planning: planning.md
+      - Commands and variables: commands.md
+      - Benchmarks: benchmarks.md
+  - Research:
       - Derivatives and virtual ranks: functional.md
       - Custom stages: extending.md
-      - Troubleshooting: troubleshooting.md
-  - Reference:
-      - Short names: names.md
-      - Benchmarks: benchmarks.md
-      - Limits: limits.md
-      - Commands and variables: commands.md
-      - Migration: migration.md
-      - Gallery: gallery.md
+  - Look up:
       - API:
+          - Overview: api/index.md
           - Pipelines: api/running.md
           - Training loops: api/training.md
           - Reducers: api/reducers.md
@@ -49,8 +53,10 @@ nav:
           - Simulation: api/simulation.md
           - Custom stages: api/extending.md
           - Errors: api/errors.md
-  - Project:
+      - Short names: names.md
+      - Limits: limits.md
       - Upgrading: upgrading.md
+  - Contribute:
       - Design: design.md
       - Stand-in GPUs: standins.md
 

@@ -15,6 +15,18 @@ def test_every_page_is_in_the_navigation():
     assert sorted(DOCS / name for name in listed) == sorted(DOCS.rglob("*.md"))
 
 
+def test_the_navigation_has_the_groups_and_order_of_the_readme():
+    """The README omits the site's front page, and links only to the first page of the API reference."""
+    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
+    rows = re.findall(r"^\| ([^|]+) \| (\[.*)$", table, flags=re.MULTILINE)
+    navigation = []
+    for group in load_config(str(ROOT / "mkdocs.yml")).nav:
+        ((title, entries),) = group.items()
+        targets = [target for entry in entries for target in entry.values() if target != "index.md"]
+        navigation.append((title, [each if isinstance(each, str) else each[0]["Overview"] for each in targets]))
+    assert navigation == [(title, re.findall(r"\]\(docs/([^)#]+)", links)) for title, links in rows]
+
+
 def read_prose(page):
     """Return the text of `page` without its code blocks."""
     return re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
