@@ -1,4 +1,7 @@
-"""Draw the pictures of the gallery and of the reducers: `make pictures`."""
+"""Draw the pictures of the reducers, the gallery and `plan`: `make pictures`.
+
+To draw only some, pass their file names, such as ``gallery_rounds.svg``.
+"""
 
 from __future__ import annotations
 
@@ -54,24 +57,40 @@ REDUCERS = {
 RANKS, NUMBERS, STEPS = 4, 4000, 2
 LINK = pc.Link("1gbit")  # only with a link does the simulator note every message
 
+PLAN = (
+    "-m ptcollect plan --params 124M --world 256 --bandwidth 1gbit --latency 20ms"
+    " --plot docs/images/plan_worlds.svg"
+)
+"""Python's arguments for the chart of docs/planning.md."""
+
 Messages = Counter[tuple[int, int]]
 """(sender, receiver) -> bytes."""
 
 
-def main() -> None:
-    """Reducers first, then what docs/gallery.md says, from top to bottom."""
+def main(names: list[str]) -> None:
+    """Draw the pictures with these file names, or all if there are none."""
+    if unknown := set(names) - {path.name for path in IMAGES.rglob("*.*")}:
+        raise SystemExit(f"not in docs/images: {', '.join(sorted(unknown))}")
+
+    def is_selected(source: str) -> bool:
+        return not names or any(name in source for name in names)
+
     with mpl.rc_context(LOOK):
-        print("reducers", flush=True)
         for name, reducer in REDUCERS.items():
-            draw_rounds(reducer, IMAGES / "reducers" / f"{name}.svg")
+            if is_selected(f"{name}.svg"):
+                print(f"{name}.svg", flush=True)
+                draw_rounds(reducer, IMAGES / "reducers" / f"{name}.svg")
         os.chdir(IMAGES)
         page, namespace = (DOCS / "gallery.md").read_text(), {"__name__": "gallery"}
-        for block in re.findall(
+        setup, *blocks = re.findall(
             r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL
-        ):
+        )
+        exec(setup, namespace)
+        for block in filter(is_selected, blocks):
             print(*re.findall(r'"(\w+\.(?:svg|png))"', block), flush=True)
             exec(block, namespace)
-    for command in re.findall(r"^python (examples/.*)$", page, flags=re.MULTILINE):
+    examples = re.findall(r"^python (examples/.*)$", page, flags=re.MULTILINE)
+    for command in filter(is_selected, [PLAN, *examples]):
         subprocess.run(
             [sys.executable, *shlex.split(command)], cwd=ROOT, check=True
         )
@@ -166,4 +185,4 @@ def draw_messages(axes: Axes, messages: Messages) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])
