@@ -23,7 +23,7 @@ def read_recommended(start, end):
 
 
 def test_generally_recommended_pipelines_are_plan_defaults_and_need_no_extra_training_steps():
-    for pipeline in read_recommended("**Any training**", "**At a small cost"):
+    for pipeline in read_recommended("**Most training**", "**At a small cost"):
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
 
