@@ -63,7 +63,10 @@ class Key:
         """Return a new generator, seeded from this key and `seed`. The global random state is not affected."""
         rank: object = self.rank
         if isinstance(rank, Tensor) and is_batched(rank):
-            raise PipelineError("under pc.vmap a Key cannot hold the rank; draw for all ranks, and index the result")
+            raise PipelineError(
+                "Key.generator: under pc.vmap, the rank is a batched tensor and cannot seed a generator; use a Key "
+                "that does not depend on the rank, draw random numbers for all ranks, and index the result by rank"
+            )
         prefix = "" if seed is None else f"{seed}/"
         text = f"{prefix}{self.step}/{self.path}/{self.rank}/{self.hop}".encode()
         number = int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1

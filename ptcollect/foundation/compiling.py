@@ -15,8 +15,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _REASON = (
-    "of ptcollect, only pipeline(tree) and pipeline.update can be in a graph; move chain, init, start, pc.vmap, "
-    "simulate and the adapters out of the compiled function, or use fullgraph=False"
+    "this ptcollect function cannot be compiled: only pipeline(tree) and pipeline.update can be in a graph; move "
+    "chain, init, start, pc.vmap, simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
 _DISABLE_OPTIONS = {"reason": _REASON} if "reason" in inspect.signature(torch.compiler.disable).parameters else {}
 

@@ -205,7 +205,9 @@ def from_rank_local(state: State, *, rank: int | None = None) -> State:
     def strip_prefix(entry: State) -> State:
         for path in entry:
             if not path.startswith(prefix):
-                raise ValueError(f"from_rank_local: expected entries of {prefix}*, got {path!r}; see read_checkpoint")
+                raise ValueError(
+                    f"from_rank_local: expected keys that start with {prefix!r}, got {path!r}; see read_checkpoint"
+                )
         return {path.removeprefix(prefix): value for path, value in entry.items()}
 
     return _map_per_rank(state, strip_prefix)
@@ -252,7 +254,7 @@ def _reshard_by_name(states: Sequence[State], ranks: int) -> list[State]:
     warn("reshard(states, ranks)", "use reshard(pipeline, states, ranks), which rescales residuals to the world size")
     whole_number("reshard(ranks)", ranks)
     if len({(read_step(state), frozenset(state)) for state in states}) != 1:
-        raise ValueError("reshard: expected the states of all ranks, of one pipeline and the same step")
+        raise ValueError("reshard: expected the states of all ranks, from the same pipeline and the same step")
     if ranks == len(states):
         return [drop_owner(state) for state in states]
     return [drop_owner(_merge_by_name(states[rank::ranks], states[0], ranks / len(states))) for rank in range(ranks)]
@@ -287,17 +289,22 @@ def as_fsdp_hook(pipeline: Any, group: Group | None, *, check: str = "every_step
     warn("as_fsdp_hook", "use sync_fsdp(pipeline, model, group)")
     if not hasattr(pipeline, "all_stages") or not pipeline.consensus or pipeline.works_on == "parameters":
         raise PipelineError(
-            f"as_fsdp_hook({pipeline!r}): expected a pipeline on gradients with consensus, such as ring_reduce()"
+            f"as_fsdp_hook({pipeline!r}): expected a gradient pipeline that gives all ranks the same result, such as "
+            "ring_reduce()"
         )
     for stage in pipeline.all_stages():
         reads_whole_tree = not stage.leafwise and not getattr(stage, "communicates", True)
         if reads_whole_tree or stage.name in ("partition", "low_rank", "tiles", "skip_nonfinite"):
             raise PipelineError(
                 f"as_fsdp_hook({pipeline!r}): {stage!r} needs the parameters' names and shapes or all gradients "
-                "together, and gets a flat part of one module's gradients; use sync_fsdp(pipeline, model, group)"
+                "together, but this hook gets only a flattened shard of one module's gradients; use "
+                "sync_fsdp(pipeline, model, group)"
             )
     if group is None:
-        raise TypeError(f'as_fsdp_hook({pipeline!r}, group): name the replicas, as in mesh["replicate"]')
+        raise TypeError(
+            f"as_fsdp_hook({pipeline!r}, group): expected the process group of the replicas, got None; pass one such "
+            'as mesh["replicate"]'
+        )
     return FSDPHook(pipeline, {"group": group, "check": check})
 
 
@@ -336,7 +343,9 @@ class FSDPHook:
         tree = {"shard": shard}
         result, state = self.pipeline.update(tree, self.state or self.pipeline.init(tree), donate=True, **self._options)
         if self.pipeline.stateful and previous == self._last_backward != -1:  # after the call, which peers wait for
-            raise PipelineError(f"{self!r} keeps state and was called twice in one backward pass; make one per module")
+            raise PipelineError(
+                f"{self!r} keeps state and was called twice in one backward pass; create one hook per module"
+            )
         shard.copy_(result["shard"])
         self.state = state
 

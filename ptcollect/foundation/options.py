@@ -58,7 +58,7 @@ class Peers:
     def __post_init__(self) -> None:
         object.__setattr__(self, "names", tuple(self.names))  # a list will do
         if self.me not in self.names or len({*self.names}) < len(self.names):
-            raise ValueError(f"Peers: expected different names with {self.me!r} among them, got {self.names}")
+            raise ValueError(f"Peers: expected unique names that include me={self.me!r}, got {self.names}")
         if not re.fullmatch(r".+:\d+/.+", self.store):
             raise ValueError(f'Peers(store=...): expected "host:port/prefix", got {self.store!r}')
         for name in ("timeout", "connect", "port"):
@@ -218,7 +218,7 @@ def refuse_unknown_options(options: Mapping[str, Any]) -> None:
     """Raise a TypeError if a user has passed anything but `RunOptions`."""
     for name in options:
         if name not in _PUBLIC:
-            raise TypeError(f"unknown option {name!r}; a call takes {', '.join(_PUBLIC)}")
+            raise TypeError(f"unknown option {name!r}; the valid options are {', '.join(_PUBLIC)}")
 
 
 def read_weight(function: Callable[[], Any]) -> Any:
@@ -235,8 +235,8 @@ def read_weight(function: Callable[[], Any]) -> Any:
 def warn_of_cut(what: str) -> None:
     """Warn that derivatives with respect to `what` do not pass through a call."""
     warn_caller(
-        f"derivatives of {what} end at this call of ptcollect; to keep them pass differentiable=True (in place of "
-        "simulate, use pc.vmap); to drop them, detach it"
+        f"derivatives of {what} end at this call of ptcollect; to differentiate through the call, pass "
+        "differentiable=True (in place of simulate, use pc.vmap); otherwise, detach the input first"
     )
 
 

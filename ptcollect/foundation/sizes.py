@@ -103,7 +103,7 @@ def parse_count(count: int | str, what: str) -> int:
     >>> parse_count("124_000_000", "params"), parse_count("1.5B", "params")
     (124000000, 1500000000)
     """
-    problem = f'{what}: expected how many there are, such as 124_000_000, "124M" or "1B", got {count!r}'
+    problem = f'{what}: expected a positive number of parameters, such as 124_000_000, "124M" or "1B", got {count!r}'
     number = count if isinstance(count, int) else round(_parse_text(count, _count_units, problem))
     if number <= 0:
         raise ValueError(problem)

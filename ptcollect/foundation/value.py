@@ -91,7 +91,7 @@ class Named(Value):
             if isinstance(name, str) and name.partition("(")[0] in cls.known and name.rstrip().endswith(")"):
                 fix = f"write parse({name!r}), or within pipeline text, remove the quotes"
                 raise ValueError(f"expected the name of a {kind}, got {name!r}; {fix}")
-            raise ValueError(f"unknown {kind} {name!r}; known by name: {known}; others are values: {others}")
+            raise ValueError(f"unknown {kind} {name!r}; expected one of {known}, or a {kind} object, as in {others}")
         return cls.known[name]()
 
     def as_option(self) -> str:
@@ -152,8 +152,8 @@ def canonical(value: Any) -> str:
         return f"{name}:{canonical((*made_by, *contents))}"
     except (TypeError, RecursionError, PipelineError) as error:
         raise PipelineError(
-            f"an option holds {value!r}, and ranks cannot compare a {name} ({error}); use a number, text, a tuple or a "
-            "frozen dataclass of these"
+            f"a stage has the option value {value!r}, but the consistency check cannot compare a {name} between ranks "
+            f"({error}); use a number, a string, a tuple or a frozen dataclass of these"
         ) from None
 
 
@@ -221,8 +221,8 @@ def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
 def explain_misplaced_tree(stage: str, option: str, example: str = "") -> PipelineError:
     """Return the error for a tree of tensors that was passed as an option of `stage`."""
     return PipelineError(
-        f"{stage}(...) was given a tree as its option {option!r}; options come first, the tree afterwards: "
-        f"{example or f'{stage}()'}(grads), or init and update if the pipeline keeps state"
+        f"{stage}(...) was given a tree as its option {option!r}; create the pipeline first, then call it on the "
+        f"tensors: {example or f'{stage}()'}(grads), or use init and update if the pipeline keeps state"
     )
 
 
@@ -236,7 +236,7 @@ def refuse_function(stage: str, option: str, value: Any, advice: str = "") -> No
     if callable(value) and not isinstance(value, Value):
         raise PipelineError(
             f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}"
-            f"{advice}; a function of the whole tree joins a chain as stateless(f)"
+            f"{advice}; to use a function of the whole tree as a stage, wrap it in stateless(f)"
         )
 
 
@@ -305,7 +305,7 @@ def whole_number(option: str, value: Any, *, least: int = 1) -> int:
         ValueError: it is not.
     """
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ValueError(f"{option}: expected a whole number from {least} on, got {value!r}{_suggest_piecewise(value)}")
+        raise ValueError(f"{option}: expected an integer >= {least}, got {value!r}{_suggest_piecewise(value)}")
     return value
 
 
@@ -327,4 +327,4 @@ def positive(option: str, value: Any) -> float:
 
 def below_one(option: str, value: Any) -> float:
     """Check that `value` is a number in [0, 1), and return it as a float; see `number`."""
-    return number(option, value, lambda given: 0 <= given < 1, "a number from 0 to below 1")
+    return number(option, value, lambda given: 0 <= given < 1, "a number in [0, 1)")

@@ -23,7 +23,10 @@ def leaves_some(options: Mapping[str, Any], size: int | None) -> None:
     """Raise a ValueError unless ``f`` is a positive integer and trimming 2f of `size` ranks leaves at least one."""
     f = whole_number("trimmed_mean(f)", options["f"])
     if size is not None and 1 < size <= 2 * f:
-        raise ValueError(f"trimmed_mean({f}) leaves out {2 * f} ranks at every number, and there are {size}")
+        raise ValueError(
+            f"trimmed_mean({f}) discards the {f} largest and {f} smallest values of each element, so it needs more "
+            f"than {2 * f} ranks, got {size}; lower f or use more ranks"
+        )
 
 
 def _trim(rows: Tensor, options: Mapping[str, Any]) -> Tensor:

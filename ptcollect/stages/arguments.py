@@ -13,8 +13,8 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 
 BASELINE_ADVICE = (
-    'for a baseline, use "dense", which averages without compression, or leave ptcollect out; '
-    'SyncCallback("off") does that'
+    'for a baseline, use "dense", which averages without compression, or run without ptcollect, for example with '
+    'SyncCallback("off")'
 )
 
 

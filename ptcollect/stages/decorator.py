@@ -184,8 +184,8 @@ class TransformFactory(StageFactory, Generic[P]):
         # A docstring here would replace that of the function in an editor's signature help.
         if is_tree((args, options)):
             raise PipelineError(
-                f"{self.__name__}(...) takes options, which cannot be tensors; the tree comes afterwards: "
-                f"chain({self.__name__}(), average())(grads)"
+                f"{self.__name__}(...) takes options, which cannot be tensors; create the pipeline first, then call it "
+                f"on the tensors: chain({self.__name__}(), average())(grads)"
             )
         bound = self._bind(args, options)
         bound.apply_defaults()
@@ -259,7 +259,7 @@ class FunctionTransform(Transform):
         answer = await self._call_function(dict(tree), reduce, [inputs[name] for name in self.factory.inputs])
         if self.stateful:
             if not (isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], dict)):
-                self._refuse(f"must return (result, new_state), two dicts by path, got {_describe(answer)}")
+                self._refuse(f"must return (result, new_state), two dicts keyed by leaf path, got {_describe(answer)}")
             answer, own = answer[0], self._store_state(own, answer[1])
         return self._check_leaves(answer, "return"), own | {"inner": inner_state}
 
@@ -307,7 +307,7 @@ class FunctionTransform(Transform):
         if isinstance(value, dict) and (reserved := value.keys() & {_SINGLE, "inner"}):
             self._refuse(f"got the reserved key {min(reserved)!r} from init; rename it")
         if entries and not self.merges.keys() <= entries.keys():
-            expected = f"a dict with keys among {list(value)}" if isinstance(value, dict) else 'a word such as "sum"'
+            expected = f"a dict with keys among {list(value)}" if isinstance(value, dict) else 'a string such as "sum"'
             self._refuse(f"got {_describe(value)} from init, so merges must be {expected}")
         return entries
 

@@ -118,4 +118,4 @@ def _describe_unused(pattern: str, paths: list[str]) -> str:
     closest = ", ".join(map(repr, difflib.get_close_matches(pattern, paths, n=3, cutoff=0)))
     variant = next((each for each in _list_variants(pattern) if any(fnmatchcase(path, each) for path in paths)), None)
     fix = "correct or remove it" if variant is None else f"write {variant!r}"
-    return f"{start}, because it matches the whole path of no leaf; the closest paths are {closest}; {fix}"
+    return f"{start}, because it does not match the full path of any leaf; the closest paths are {closest}; {fix}"

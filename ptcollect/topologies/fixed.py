@@ -73,7 +73,10 @@ class torus(Undirected):
 
     def check(self, n: int) -> None:
         if self.rows is not None and n % self.rows:
-            raise ValueError(f"{self!r}: {n} ranks do not make {self.rows} equal rows; rows=None finds some that do")
+            raise ValueError(
+                f"{self!r}: {n} ranks cannot be divided into {self.rows} equal rows; pass a divisor of {n}, or "
+                "rows=None to choose one automatically"
+            )
 
     def peers(self, n: int, rank: int) -> Collection[int]:
         rows = self.rows or max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)

@@ -39,8 +39,8 @@ class _Given(Topology):
     def check(self, n: int) -> None:
         if n != len(self.rows):
             raise ValueError(
-                f"{self.name}(...) has {len(self.rows)} ranks, numbered from 0, and the group has {n}; give one for "
-                f'{n} ranks, or a topology for any number by name, such as "ring"'
+                f"{self.name}(...) has {len(self.rows)} ranks, numbered from 0, but the group has {n}; pass a topology "
+                f'for {n} ranks, or the name of one that supports any world size, such as "ring"'
             )
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:
@@ -58,7 +58,7 @@ class _Given(Topology):
 
     def check_connected(self) -> None:
         """Raise a ValueError unless the graph is strongly connected, so that every rank can reach every other."""
-        for what, links in (("never hears of", self.receivers), ("is never heard of by", self.rows)):
+        for what, links in (("is unreachable from", self.receivers), ("cannot reach", self.rows)):
             reached, new = {0}, {0}
             while new:
                 new = {peer for rank in new for peer in links[rank]} - reached
@@ -66,7 +66,8 @@ class _Given(Topology):
             missing = set(range(len(self.rows))) - reached
             if missing:
                 raise ValueError(
-                    f"{self.name}: not connected: rank {min(missing)} {what} rank 0; add an edge between the two"
+                    f"{self.name}: the graph is not connected: rank {min(missing)} {what} rank 0; add an edge between "
+                    "the two"
                 )
 
 
@@ -107,15 +108,21 @@ class matrix(_Given):
             raise ValueError(f"matrix(weights): expected n rows of n weights, got {given!r}") from None
         for i, row in enumerate(rows):
             if len(row) != len(rows):
-                raise ValueError(f"matrix: row {i} has {len(row)} weights, expected {len(rows)}, one for each row")
+                raise ValueError(
+                    f"matrix: row {i} has {len(row)} weights, expected {len(rows)}, because the matrix must be square"
+                )
             peer = next((j for j, weight in enumerate(row) if not 0 <= weight < math.inf), None)
             if peer is not None:
                 raise ValueError(
-                    f"matrix: row {i} has the weight {row[peer]} for rank {peer}; weights are finite and not negative"
+                    f"matrix: row {i} has the weight {row[peer]} for rank {peer}; weights must be finite and "
+                    "non-negative"
                 )
         wrong = _describe_bad_sum("row", list(map(math.fsum, rows)))
         if wrong and _describe_bad_sum("column", list(map(math.fsum, zip(*rows, strict=True)))):
-            raise ValueError(f"matrix: {wrong}; divide it by its sum, or give the edges to graph(...) for weights")
+            raise ValueError(
+                f"matrix: {wrong}; divide the row by its sum, or pass the edges to graph(...), which computes the "
+                "weights"
+            )
         object.__setattr__(self, "weights", rows)
         self.check_connected()
 
@@ -239,19 +246,25 @@ def from_networkx(given: Any) -> Topology:
     label = next((node for node in given if node not in range(n)), None)
     if label is not None:
         raise ValueError(
-            f"a graph of {n} nodes: expected the nodes 0 to {n - 1}, which are the ranks, got the node {label!r}; see "
-            "networkx.convert_node_labels_to_integers"
+            f"networkx graph of {n} nodes: expected the nodes 0 to {n - 1}, which are the ranks, got the node "
+            f"{label!r}; see networkx.convert_node_labels_to_integers"
         )
     isolated_node = next(nx.isolates(given), None)
     if isolated_node is not None:
-        raise ValueError(f"a graph of {n} nodes: node {isolated_node} has no edge, so it never meets any")
+        raise ValueError(
+            f"networkx graph of {n} nodes: node {isolated_node} has no edge, so that rank would never communicate; "
+            "connect it to another node"
+        )
     weighted = nx.get_edge_attributes(given, "weight")
     if not weighted:
         edges = tuple((a, b) for a, b in given.edges if a != b)
         return digraph(edges) if given.is_directed() else graph(edges)
     missing = next((edge for edge in given.edges if edge not in weighted), None)
     if missing is not None:
-        raise ValueError(f"the edge {missing} has no weight, and other edges have one; give all or none")
+        raise ValueError(
+            f"the edge {missing} has no weight, but other edges of the networkx graph do; set a weight on all edges or "
+            "on none"
+        )
     rows = nx.to_numpy_array(given, nodelist=range(n)).T.tolist()  # in networkx, a row holds a node's outgoing weights
     for i, row in enumerate(rows):
         row[i] = row[i] or 1 - math.fsum(each[i] for each in rows)  # the fraction that the node keeps

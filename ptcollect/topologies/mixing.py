@@ -80,7 +80,10 @@ def spectral_gap(topology: TopologyLike, n: int) -> float:
         return 1.0
     if chosen.period(n) is None:
         if chosen.name != "random_matching":
-            raise ValueError(f"spectral_gap: {chosen!r} never repeats, so there is no period to take it of")
+            raise ValueError(
+                f"spectral_gap: expected a static or periodic topology, but {chosen!r} never repeats; use "
+                "rounds_to_consensus instead"
+            )
         return 1 - math.sqrt(0.5 - (0.5 / (n - 1) if n % 2 == 0 else 0))
     sizes = torch.linalg.eigvals(_period(chosen, n)).abs().sort(descending=True).values
     gap = 1 - float(sizes[1])
@@ -125,7 +128,10 @@ def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
         powers = [_period(chosen, n)]
         while _distance(powers[-1]) > tol:
             if len(powers) > 20:
-                raise ValueError(f"rounds_to_consensus: {chosen!r} on {n} ranks does not come to {tol} in 2^20 periods")
+                raise ValueError(
+                    f"rounds_to_consensus: {chosen!r} on {n} ranks does not converge to tol={tol} within 2^20 periods; "
+                    "use a larger tol or a better connected topology"
+                )
             powers.append(powers[-1] @ powers[-1])
         for exponent in range(len(powers) - 2, -1, -1):
             further = powers[exponent] @ product
@@ -135,7 +141,10 @@ def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
         product, done = mixing_matrix(chosen, n, done) @ product, done + 1
         if _distance(product) <= tol:
             return done
-    raise ValueError(f"rounds_to_consensus: {chosen!r} on {n} ranks does not come to {tol} in 2^20 steps")
+    raise ValueError(
+        f"rounds_to_consensus: {chosen!r} on {n} ranks does not converge to tol={tol} within 2^20 steps; use a larger "
+        "tol or a better connected topology"
+    )
 
 
 def _distance(product: Tensor) -> float:

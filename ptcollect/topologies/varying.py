@@ -57,7 +57,7 @@ class random_matching(Topology):
 
     def __post_init__(self) -> None:
         if isinstance(self.seed, bool) or not isinstance(self.seed, int):
-            raise TypeError(f"random_matching(seed): expected a whole number, got {self.seed!r}")
+            raise TypeError(f"random_matching(seed): expected an integer, got {self.seed!r}")
 
     def period(self, n: int) -> int | None:
         return None if n > 2 else 1

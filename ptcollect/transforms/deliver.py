@@ -60,7 +60,9 @@ async def deliver(
         raise TypeError(f"deliver: expected the inner pipeline of a Transform subclass, got {type(inner).__name__}")
     is_lossy = context.codec is not None or any(stage.loses for stage in inner.all_stages())
     if is_lossy and (native := next((each for each in inner.reducers() if each.native), None)):
-        raise PipelineError(f"deliver: {native!r} cannot report what a codec loses; use ring_reduce()")
+        raise PipelineError(
+            f"deliver: {native!r} cannot report the compression error, which deliver needs; use ring_reduce()"
+        )
     zeros = wide_zeros(select_floating(tree))
     stage_states = ({"residual": zeros}, *state)
     result, (own, *rest) = await context.replace(reuse=None).apply(_Reporting()(inner), dict(tree), stage_states)
@@ -79,12 +81,14 @@ class _Reporting(ErrorFeedback):
 
     def check(self, inner: Pipeline) -> None:
         if any(sum(step.communicates for step in each.sequence()) > 1 for each in inner.walk()):
-            raise PipelineError(f"deliver: {inner!r} has two reducers in a row; wrap one of them")
+            raise PipelineError(
+                f"deliver: {inner!r} has two reducers in a row; apply the transform that calls deliver to only one"
+            )
         for stage in inner.all_stages():
             if not stage.reports_residuals:
                 raise PipelineError(
-                    f"deliver: {stage!r} changes the leaves before they are sent, so their delivered part is unknown; "
-                    "put it before the transform that calls deliver"
+                    f"deliver: {stage!r} changes the leaves before they are sent, so the compression error of the "
+                    "original leaves is unknown; put it before the transform that calls deliver"
                 )
 
     def keeps_estimates(self, inner: Pipeline) -> bool:

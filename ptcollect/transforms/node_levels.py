@@ -58,7 +58,7 @@ def _warn_of_unequal_nodes(nodes: Nodes, inner: Pipeline) -> None:
     warn_caller(
         f"shard() expected nodes of equal size, got {nodes.smallest} to {nodes.largest} ranks of the reducer's group "
         "or mesh dim per node, so the stages after it run among all those ranks and send more between the nodes; "
-        f"place equally many of them on each node{alternative}",
+        f"place the same number of ranks on each node{alternative}",
         RuntimeWarning,
     )
 

@@ -38,8 +38,8 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in buffers):
             raise ValueError(
-                f"buffers: {pattern!r} matches no buffer that can be sent; some are {list(buffers)[:5]}; for all or "
-                "none write True or False, without quotes"
+                f"buffers: {pattern!r} matches no buffer that can be synchronized; the available buffers include "
+                f"{list(buffers)[:5]}; to select all or none, write True or False, without quotes"
             )
     return {name: each for name, each in buffers.items() if any(fnmatchcase(name, pattern) for pattern in patterns)}
 

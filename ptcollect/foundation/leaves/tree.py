@@ -153,7 +153,7 @@ def refuse_empty(structure: Structure) -> None:
     """
     if not structure.paths:
         raise ValueError(
-            "the tree is empty: it has no leaves at all, so there is nothing to synchronise; pass the gradients, for "
+            "the tree is empty: it has no leaves at all, so there is nothing to synchronize; pass the gradients, for "
             "example {name: p.grad for name, p in module.named_parameters()} (leaves may be None); sync_grads takes "
             "parameters that require a gradient, not gradients"
         )
@@ -185,8 +185,8 @@ def _layout(spec: optree.PyTreeSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     for before, after in itertools.pairwise(paths):
         if before == after:
             raise ValueError(
-                f"two leaves of the tree have the same path {after!r} (a key with a dot in it beside a nested "
-                "key, or the keys 1 and '1'); rename one: state and messages are kept by path"
+                f"two leaves of the tree have the same path {after!r} (for example, from a key 'a.b' and nested keys "
+                "'a' and 'b', or from the keys 1 and '1'); rename one, because leaves are identified by their path"
             )
     return tuple(paths), tuple(written)
 
@@ -227,7 +227,7 @@ def _check_leaf(leaf: Any, path: str) -> Tensor:
     refuse_sparse(path, tensor)
     if tensor.is_quantized or tensor.is_nested:
         raise TypeError(
-            f"leaf {path!r}: quantized and nested tensors cannot be averaged; pass .dequantize() or the parts"
+            f"leaf {path!r}: quantized and nested tensors cannot be averaged; call .dequantize() or .unbind() first"
         )
     return tensor
 
@@ -251,7 +251,7 @@ def _unwrap_subclass(leaf: Any, path: str) -> Tensor:
         raise TypeError(f"{expected}, got {type(leaf).__module__}.{kind}; {_suggest_tree(leaf, path)}")
     if is_dtensor(leaf) and any(placement.is_partial() for placement in leaf.placements):  # type: ignore[attr-defined]
         raise TypeError(
-            f"leaf {path!r} is a DTensor whose ranks hold addends that have not been summed yet: {leaf.placements}; "  # type: ignore[attr-defined]
+            f"leaf {path!r} is a DTensor with an unreduced Partial placement: {leaf.placements}; "  # type: ignore[attr-defined]
             "call .redistribute() on it first"
         )
     try:

@@ -121,9 +121,9 @@ def is_from_first_rank(saved: State, slots: range) -> bool:
 def warn_of_first_rank(saved: State) -> None:
     """Warn that a checkpoint lacks the entries of all ranks but the first."""
     warn_caller(
-        f"only the first of {saved['ranks']} ranks saved the checkpoint of step {saved['step']}. What ranks have in "
-        "common resumes; the others start from its weights and optimizer state, with zero residuals. To resume "
-        "exactly, save on all ranks",
+        f"only the first of {saved['ranks']} ranks saved the checkpoint of step {saved['step']}. The state that all "
+        "ranks share is restored; the other ranks start from the first rank's weights and optimizer state, with zero "
+        "residuals. To resume exactly, save on all ranks",
         RuntimeWarning,
     )
 
@@ -146,15 +146,15 @@ def read_slot(saved: State, slot: int) -> State:
     """
     if not saved.get(name_slot(slot)):
         raise PipelineError(
-            f"the checkpoint lacks what rank {slot} of {saved['ranks']} had of its own; for one file, call "
-            "state_dict() on all ranks with gather=True, and write the file on the first; for a folder of "
+            f"the checkpoint is missing the per-rank state of rank {slot} of {saved['ranks']}; to save a single file, "
+            "call state_dict() on all ranks with gather=True, and write the file on the first rank; for a folder of "
             "torch.distributed.checkpoint, load it with pc.read_checkpoint"
         )
     entries, *header = saved[name_slot(slot)]
     if header and header[0]["step"] != saved["step"]:
         raise PipelineError(
-            f"the checkpoint is of step {saved['step']}, but rank {slot} saved its part at step {header[0]['step']}; "
-            "all ranks must save after the same step"
+            f"the checkpoint was saved at step {saved['step']}, but rank {slot} saved its part at step "
+            f"{header[0]['step']}; all ranks must save after the same step"
         )
     return dict(entries)
 

@@ -112,7 +112,7 @@ def fit_stage_states(
     for (stage, keys), needed in form.others.items():
         found = _get_nested(kept[stage], keys)
         if isinstance(needed, str) and isinstance(found, str) and found != needed:
-            raise _misfit(f"was made for {found}, and this is {needed}")
+            raise _misfit(f"was created for {found}, but this pipeline uses {needed}")
         if not isinstance(found, str if isinstance(needed, str) else needed):
             raise _misfit(f"has no {form.where(stage, keys)}")
     for (stage, keys), device in form.devices.items():
@@ -134,12 +134,12 @@ def fit_stage_states(
             entry = entries[path]
             if not _fits(entry, kinds[path]):
                 has = _describe_kind(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
-                raise _misfit(f"has {has} as {where} of leaf {path!r}, which needs {_describe_kind(kinds[path])}")
+                raise _misfit(f"has {has} in {where} for leaf {path!r}, but expected {_describe_kind(kinds[path])}")
         keeper = list(form.keepers.values())[stage]
         if missing and keeper.works_on == "parameters" and not start:
             raise PipelineError(
-                f"{where} begins from the parameters as they are before a step, and has none for {missing[0]!r}, which "
-                "may have changed by now; where parameters join, write before the next step\n"
+                f"the state entry {where} has no initial value for parameter {missing[0]!r}, which the optimizer may "
+                "already have changed; after adding or unfreezing parameters, call this before the next step:\n"
                 "    state = pipeline.init(module, state)"
             )
         if merge_of(keeper, keys[0]) == "same":  # initializing it on only some ranks would make the ranks differ
@@ -156,7 +156,7 @@ def _refuse_part(states: StageStates, form: Form, path: str, where: str) -> None
     """Raise if the state of the tensor `path` is incomplete: the entry `where` is missing, but others exist."""
     for (stage, keys), kinds in form.by_path.items():
         if path in kinds and path in (_get_nested(states[stage], keys) or ()):
-            raise _misfit(f"has a {form.where(stage, keys)} for leaf {path!r} and no {where}")
+            raise _misfit(f"has {form.where(stage, keys)} for leaf {path!r} but no {where}")
 
 
 def _matches_kinds(entries: Any, kinds: Mapping[str, Kind | type]) -> bool:
@@ -209,8 +209,8 @@ def _carry_over_entries(before: Any, after: Any, leaves: Mapping[str, Any]) -> A
 
 def _misfit(what: str) -> PipelineError:
     return PipelineError(
-        f"the state does not fit: it {what}; go on with a state of this pipeline and these parameters, as it was "
-        "returned, or begin again with pipeline.init(params)"
+        f"the state does not match the pipeline or its input: it {what}; pass the unmodified state that this pipeline "
+        "returned for these parameters, or create a new one with pipeline.init(params)"
     )
 
 

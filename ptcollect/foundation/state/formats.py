@@ -126,7 +126,7 @@ def check_keys(state: State, expected: list[str], pipeline: str) -> None:
         )
     switch = "" if expected else ". To switch pipelines, skip this state or remove the checkpoint's folder 'ptcollect'"
     raise PipelineError(
-        f"state is not that of {pipeline}: expected the keys {expected}, got {list(state)}; make it with "
+        f"the state does not belong to {pipeline}: expected the keys {expected}, got {list(state)}; create it with "
         f"pipeline.init(params) or load the one saved with this pipeline{switch}"
     )
 
@@ -141,8 +141,9 @@ def select_shard(state: State, shard: str) -> State:
     here, before = ({*name.removeprefix(_SHARD_PREFIX).split(", ")} - {""} for name in (shard, read_shard(state)))
     if shard not in saved if saved else not (here <= before or before <= here):
         raise PipelineError(
-            f"expected the state of {shard or 'a whole model'}, got that of {', '.join(saved) or state['shard']}; load "
-            "it with as many shards as it was saved with, each rank its own, or begin with a fresh state"
+            f"expected the state of {shard or 'a whole model'}, got the state of {', '.join(saved) or state['shard']}; "
+            "load it with as many shards as it was saved with, giving each rank the state of its own shard, or start "
+            "with a fresh state"
         )
     return state[shard] if saved else state
 
@@ -168,9 +169,9 @@ def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
     owner = state.get("rank", rank), state.get("ranks", ranks)
     if owner != (rank, ranks):
         raise PipelineError(
-            f"this state is that of rank {owner[0]} of {owner[1]}, and this is rank {rank} of {ranks}; every rank goes "
-            "on from its own: pc.consolidate(pipeline, state) keeps them all in a checkpoint, for any number of ranks, "
-            f"and pc.reshard(pipeline, states, {ranks}) makes them from the states of other ranks"
+            f"this state belongs to rank {owner[0]} of {owner[1]}, but was passed to rank {rank} of {ranks}; each rank "
+            "needs its own state: save with pc.consolidate(pipeline, state), which can be loaded at any world size, or "
+            f"convert the saved states of all ranks with pc.reshard(pipeline, states, {ranks})"
         )
     shard = max(shard, read_shard(state), key=len)  # a leaf that is sharded on two dims may be absent from this call
     marks: State = {"shard": shard} if shard and state else {}

@@ -56,8 +56,9 @@ def load_restricted(file: Any, get_like: Callable[[], Any]) -> Any:
             found = super().find_class(module, name) if is_imported else None
             if not (isinstance(found, torch.dtype) or any(found is each for each in allowed)):
                 raise PipelineError(
-                    f"the saved state holds {module}.{name}, and this rank's does not; keep the same types in the "
-                    "optimizers of all ranks, or allow it with torch.serialization.add_safe_globals"
+                    f"cannot safely unpickle the saved state: it contains {module}.{name}, which does not occur in "
+                    "this rank's own state; use the same types in the optimizers of all ranks, or allow it with "
+                    "torch.serialization.add_safe_globals"
                 )
             return found
 

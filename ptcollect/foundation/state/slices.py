@@ -247,6 +247,6 @@ def check_shape(path: str, saved: Sequence[int], expected: Sequence[int]) -> Non
     """Raise a PipelineError unless the state of leaf `path` was saved for the `expected` shape."""
     if tuple(saved) != tuple(expected):
         raise PipelineError(
-            f"the state does not fit: it has shape {tuple(saved)} for leaf {path!r}, which has shape "
+            f"the state does not match the model: it has shape {tuple(saved)} for leaf {path!r}, which has shape "
             f"{tuple(expected)}; load it into the model that it was saved from, or call handle.reset()"
         )

@@ -196,7 +196,7 @@ class PatientStore(Store):
         end = begin + (timeout or self._patience).total_seconds()
         while not self._store.check(keys):
             if self._ended() or time.monotonic() > end:
-                raise RuntimeError(f"wait timeout, {keys[0]} did not come")
+                raise RuntimeError(f"wait timeout: no rank has set the key {keys[0]!r} in the store")
             time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # back off, to keep the store responsive
 
 
