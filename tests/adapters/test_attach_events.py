@@ -64,7 +64,7 @@ def test_averaged_context_exposes_mean_weights_without_affecting_training(rank, 
         with handle.averaged():
             assert_equal_on_ranks(model)
         saved = save_on_first_rank(model, optimizer, handle)
-        with pytest.raises(pc.PipelineError, match=r"an optimizer steps within handle.averaged\(\)"):
+        with pytest.raises(pc.PipelineError, match=r"optimizer.step\(\) was called within handle.averaged\(\)"):
             take_step(model, optimizer, 5, rank)
         assert_close(model, Reference(n, 3, OUTER_LR).train(range(5)).run_round().models[rank])
     load(saved, *resumed)
@@ -197,7 +197,7 @@ def test_gathered_checkpoint_accepts_custom_optimizer_objects_only_if_all_ranks_
 
     if rank == 0:
         del optimizer.param_groups[0]["schedule"]
-    with pytest.raises(pc.PtcollectError, match=r"the saved state holds .*Schedule.*add_safe_globals"):
+    with pytest.raises(pc.PtcollectError, match=r"the saved state: it contains .*Schedule.*add_safe_globals"):
         handle.state_dict()
     resumed[2].load_state_dict(handle.state_dict(gather=False))
     assert resumed[1].param_groups[0].get("schedule") == optimizer.param_groups[0].get("schedule")

@@ -30,7 +30,7 @@ def test_syncing_a_model_that_ddp_already_averages_warns(rank, n):
     for source in (ddp.module, list(ddp.parameters()), nn.Sequential(nn.Tanh(), ddp)):
         with pytest.warns(RuntimeWarning, match="DDP averages.*sent twice"):
             pc.sync_grads(MEAN, source)
-        with pytest.warns(RuntimeWarning, match="no step is local.*attach"):
+        with pytest.warns(RuntimeWarning, match="every step still communicates.*attach"):
             pc.sync_params(LOCAL, source, None)
     assert gradients(ddp) == [2, 2, 2]
     pc.sync_params(pc.broadcast(), ddp)

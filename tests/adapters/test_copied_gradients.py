@@ -68,7 +68,7 @@ def test_updating_from_gradient_copies_matches_a_standard_loop(rank, n, how, lay
             update()
     assert_close(model, expected, atol=1e-6)
     assert handle.state["step"] == 6
-    assert sum("every synchronized backward pass stays in the state" in text for text in texts) <= 1
+    assert sum("every synchronized backward pass updates the pipeline state" in text for text in texts) <= 1
 
 
 @on_ranks(2, layout=("plain", "ddp"))

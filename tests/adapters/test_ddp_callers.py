@@ -160,7 +160,7 @@ def test_hook_uses_the_new_group_when_the_model_is_rewrapped_in_ddp(rank, n, giv
         compare_with_update(ddp, build_model(), BY_NAME, group=group)
     other = DistributedDataParallel(model)
     other.register_comm_hook(None, hook)
-    with pytest.raises(pc.PipelineError, match=r"expected one group for its parameters.*group=ddp.process_group"):
+    with pytest.raises(pc.PipelineError, match=r"one process group for its parameters.*group=ddp.process_group"):
         compute_loss(other, 0, rank).backward()
 
 
@@ -220,7 +220,7 @@ def test_hook_wrapper_can_wait_on_futures_inside_ddp_join(rank, n):
     torch.testing.assert_close(run("wait"), run("then"), rtol=0, atol=0)
 
 
-@on_ranks(2, case=((CLIPPED, "wait", "needs the gradients of all"), (MEAN, "second", "first one was not waited for")))
+@on_ranks(2, case=((CLIPPED, "wait", "needs the gradients of all"), (MEAN, "second", "first bucket was not waited")))
 def test_waiting_on_a_future_that_needs_later_buckets_raises(rank, n, case):
     ddp, _ = hook_up(*case[:2])
     compute_loss(ddp, 0, rank).backward()  # the first pass has one bucket
@@ -234,7 +234,7 @@ def test_waiting_on_a_future_queued_behind_another_module_raises(rank, n):
     for ddp, each in zip(ddps, (hook, wrap(hook, "wait")), strict=True):
         ddp.register_comm_hook(None, each)
         backward_in_turns([ddp], rank)
-    with pytest.raises(pc.PipelineError, match="another module on the same group waits for backward"):
+    with pytest.raises(pc.PipelineError, match="another module's pipeline call .* is waiting for backward"):
         backward_in_turns(ddps, rank)
 
 
@@ -254,7 +254,7 @@ def test_all_ranks_raise_if_only_one_waits_on_the_hook_future(rank, n):
     ddp, hook = hook_up(FEEDBACK, "then" if rank else "wait")
     compute_loss(ddp, 0, rank).backward()
     for step in range(2):
-        with pytest.raises(pc.TreeMismatchError, match="leaf" if rank else "all ranks must, or none"):
+        with pytest.raises(pc.TreeMismatchError, match="leaf" if rank else "either all ranks or none must"):
             compute_loss(ddp, step, rank).backward()
     assert hook.state["step"] == 1
 

@@ -112,7 +112,7 @@ def test_backward_failure_on_one_rank_raises_peer_lost_error_on_its_peers(rank: 
         squares(batch(9, rank, 3, 4).requires_grad_(), range(5))(trio.ddp)
     if rank != culprit:
         assert f"rank {culprit} failed" in str(caught.value), str(caught.value)
-        assert "backward pass on this rank broke off" in str(caught.value), str(caught.value)
+        assert "backward pass on this rank was interrupted" in str(caught.value), str(caught.value)
     del caught
     loop = trio.loop
     for step in range(2):  # the group still works
@@ -274,7 +274,7 @@ def test_hook_built_for_a_different_module_raises(rank: int, n: int):
     ddp = DistributedDataParallel(seeded(Crossed))
     ddp.register_comm_hook(None, pc.as_ddp_hook(RING.pipeline, seeded(Crossed)))
     for _ in range(3):
-        with pytest.raises(pc.PipelineError, match=r"the module it was made for does not have; pass the module inside"):
+        with pytest.raises(pc.PipelineError, match=r"not in the module passed to as_ddp_hook; pass the module that"):
             squares(batch(0, rank, 3, 4))(ddp)
 
 
@@ -287,7 +287,7 @@ def test_timeout_error_names_parameters_whose_gradients_never_arrive(rank: int, 
     ddp = DistributedDataParallel(model, bucket_cap_mb=CAP, static_graph=True)
     group = dist.new_group(timeout=timedelta(seconds=3))
     ddp.register_comm_hook(None, pc.as_ddp_hook(CLIPPED.pipeline, parent, group=group))
-    with pytest.raises(pc.PeerLostError, match=r"no gradient of '1.weight' and 1 more arrived.*give the DDP module"):
+    with pytest.raises(pc.PeerLostError, match=r"no gradient of '1.weight' and 1 more arrived.*pass the DDP module"):
         squares(batch(0, rank, 3, 4), range(5))(ddp)
 
 

@@ -234,7 +234,7 @@ def test_checkpoint_resumes_bitwise_and_loads_on_fewer_replicas(rank: int, n: in
         for name, leaf in last.state["error_feedback"]["residual"].items():
             torch.testing.assert_close(leaf, (residuals_by_rank[rank][name] + residuals_by_rank[rank + 2][name]) / 2)
         with pytest.raises(
-            pc.PipelineError, match=r"expected the state of shard \d of 2 \(shard\), got that of shard 0 of 3"
+            pc.PipelineError, match=r"expected the state of shard \d of 2 \(shard\), got the state of shard 0 of 3"
         ):
             last.load_state_dict({"shard 0 of 3": {}})
 
@@ -352,7 +352,7 @@ def test_invalid_group_or_unequal_replicas_raise_before_the_first_step(rank: int
     mesh = build_replica_mesh()
     model = build_sharded_net(mesh)
     for group in (None, mesh["shard"]):
-        with pytest.raises(pc.PipelineError, match=r"cut up along 'shard'.*group=mesh\[\"replicate\"\]"):
+        with pytest.raises(pc.PipelineError, match=r"sharded along 'shard'.*group=mesh\[\"replicate\"\]"):
             pc.sync_fsdp(RING, model, group)  # type: ignore[arg-type]
     with pytest.raises(pc.PipelineError, match="a mesh with the dims 'replicate', 'shard'"):
         pc.sync_fsdp(RING, model, mesh)
@@ -395,13 +395,13 @@ def test_averaging_across_different_shards_raises(rank: int, n: int):
     loss_of(model, batch(0, rank)).backward()
     for group in (None, mesh["shard"]):
         with pytest.raises(
-            pc.PipelineError, match=r"'layers.0.bias' is a DTensor cut up .*group=mesh\[\"replicate\"\]"
+            pc.PipelineError, match=r"'layers.0.bias' is a DTensor sharded .*group=mesh\[\"replicate\"\]"
         ):
             pc.sync_grads(RING, model, group=group)
     with pytest.raises(pc.PipelineError, match=r"ring_reduce\(axis=\"shard\"\) would average"):
         pc.sync_grads(pc.ring_reduce(axis="shard"), model, group=mesh)
     for sync in (pc.clip_by_global_norm(1.0), pc.chain(RING, pc.clip_by_global_norm(1.0))):
-        with pytest.raises(pc.PipelineError, match=r"the norm needs all its parts.*axis=\"shard\""):
+        with pytest.raises(pc.PipelineError, match=r"the norm needs all shards.*axis=\"shard\""):
             pc.sync_grads(sync, model, group=mesh["replicate"])
 
 
@@ -456,7 +456,7 @@ def test_diloco_on_a_sharded_model_matches_the_reference_and_resumes(rank: int, 
     assert_identical(again, pc.sync_params(sync, model, state, group=replicas))
     others = gather_objects(saved["sync"])[1 - rank % 2]
     with pytest.raises(
-        pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(shard\), got that of shard"
+        pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(shard\), got the state of shard"
     ):
         pc.sync_params(sync, model, others, group=replicas)
 

@@ -186,5 +186,5 @@ def test_unsupported_pipelines_and_weight_codecs_between_shards_are_rejected(ran
             pc.sync_fsdp(pipeline, model)
     with pytest.raises(pc.PipelineError, match="the codec is random"):
         pc.sync_fsdp(DENSE, model, weights=pc.codecs.randk(0.5))
-    with pytest.raises(TypeError, match="without a group"):
+    with pytest.raises(TypeError, match="call without group="):
         pc.sync_fsdp(DENSE, model, None, weights="int8")

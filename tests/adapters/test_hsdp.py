@@ -226,7 +226,7 @@ def test_invalid_groups_duplicate_pipelines_and_missing_gradients_raise(rank, n)
     optimizer = build_sgd(model)
     with pytest.raises(TypeError, match=r'group="shards".*expected a gradient pipeline'):
         pc.attach(build_diloco(2), model, optimizer, group="shards")
-    with pytest.raises(pc.PipelineError, match="cut up along 'shard'"):
+    with pytest.raises(pc.PipelineError, match="sharded along 'shard'"):
         pc.attach(INT8, model, group=dist.group.WORLD)
     assert_close(run_backward(model), [compute_gradients(n).mean(0)])  # the failure has restored the all-reduce
 

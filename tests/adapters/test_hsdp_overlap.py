@@ -402,7 +402,8 @@ def test_replicas_whose_weights_drift_apart_warn(rank, n):
     pair.model.layers[0].bias.detach().add_(pair.replica)
     for step in range(1, 8):
         pair.model.zero_grad()
-        with pytest.warns(RuntimeWarning, match="'layers.0.bias' has other values") if step == 7 else nullcontext():
+        difference = "'layers.0.bias' has different values"
+        with pytest.warns(RuntimeWarning, match=difference) if step == 7 else nullcontext():
             pair.model(make_input(step, rank)).backward()
         pair.optimizer.step()
 

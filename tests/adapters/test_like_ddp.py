@@ -153,7 +153,7 @@ def test_wait_raises_after_a_failed_backward_and_the_next_step_works(rank, n, us
             model(x, used).backward()
     else:
         model(x).backward()
-    with pytest.raises(pc.PtcollectError, match="broke off"):
+    with pytest.raises(pc.PtcollectError, match="was interrupted"):
         handle.wait()
     dist.barrier()
     model.zero_grad()

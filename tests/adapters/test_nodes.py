@@ -166,7 +166,7 @@ LAUNCHERS = {
     "srun": ({"SLURM_NODEID": "0"}, "--ntasks-per-node"),
     "mpirun": ({"SLURM_NODEID": "0", "OMPI_COMM_WORLD_SIZE": "4"}, "--map-by"),
     "Ray": ({"NODE_RANK": "0", "RAY_JOB_ID": "01000000"}, "num_workers"),
-    "no known launcher": ({}, "start equally many"),
+    "no known launcher": ({}, "start the same number"),
 }
 
 
@@ -175,7 +175,7 @@ def test_node_layout_messages_name_the_launcher_host_and_environment(rank, n):
     for name, (variables, advice) in LAUNCHERS.items():
         with launch_as(variables, "a"), pytest.warns(RuntimeWarning, match="only one node, of size 4") as warned:
             pc.attach(LOCAL_SGD, *make_model(), group="nodes").remove()
-        with launch_as(variables, "aaab"[rank]), pytest.raises(pc.PipelineError, match="equally many") as raised:
+        with launch_as(variables, "aaab"[rank]), pytest.raises(pc.PipelineError, match="same number of") as raised:
             pc.attach(LOCAL_SGD, *make_model(), group="nodes")
         for message in (str(warned[0].message), str(raised.value)):
             assert f"under {name} (this rank has host '" in message
@@ -187,7 +187,7 @@ def test_node_layout_messages_name_the_launcher_host_and_environment(rank, n):
 @on_ranks(4, nodes=((0, 0, 0, 1), (0, 1, 1, 0)))
 def test_unequal_or_irregular_nodes_are_rejected(rank, n, nodes):
     model, optimizer = make_model()
-    with pytest.raises(pc.PipelineError, match=r"equally many consecutive or cyclic ranks, got \[\[0, [13]"):
+    with pytest.raises(pc.PipelineError, match=r"same number of ranks, .* or round-robin, got \[\[0, [13]"):
         attach_on_node(LOCAL_SGD, model, optimizer, nodes[rank])
     assert take_step(model, optimizer, rank)[0] == average_gradients(range(n))
 

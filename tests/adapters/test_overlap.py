@@ -323,7 +323,7 @@ def test_unequal_initial_replicas_raise_with_the_tensor_name(rank: int, n: int):
             model.branches[1].weight[2, 3] += 1e-6
             model.last.weight[0, 0] += 1
     with pytest.raises(
-        pc.TreeMismatchError, match=rf"'branches.1.weight' has other values on rank {n - 1} than on rank 0"
+        pc.TreeMismatchError, match=rf"'branches.1.weight' has different values on rank {n - 1} than on rank 0"
     ):
         pc.overlap(PIPELINES["ring"], model)
     pc.overlap(PIPELINES["ring"], model, replicas="trust").remove()
@@ -332,7 +332,7 @@ def test_unequal_initial_replicas_raise_with_the_tensor_name(rank: int, n: int):
     handle.remove()
     other = build_overlap_net()
     other.shift += rank
-    with pytest.raises(pc.TreeMismatchError, match="'shift' has other values on rank 1"):
+    with pytest.raises(pc.TreeMismatchError, match="'shift' has different values on rank 1"):
         pc.overlap(PIPELINES["ring"], other)
 
 
@@ -534,7 +534,7 @@ def test_handle_is_freed_without_garbage_collection(rank: int, n: int):
 
 def test_overlap_rejects_invalid_pipelines_models_and_options():
     model = build_overlap_net()
-    with pytest.raises(pc.PipelineError, match="ranks would end with different bits"):
+    with pytest.raises(pc.PipelineError, match="ranks would end with gradients that are not bitwise identical"):
         pc.overlap(pc.gather_avg(), model)
     ddp = DistributedDataParallel.__new__(DistributedDataParallel)  # needs no group like this
     nn.Module.__init__(ddp)

@@ -261,7 +261,7 @@ def test_parameters_are_compared_across_ranks_only_on_first_use(rank: int, n: in
         p.grad = torch.ones(2)
     first = count_check_bytes("body", "head")
     assert count_check_bytes("body") == count_check_bytes("body", "head") == count_check_bytes("head", "body") < first
-    with pytest.raises(pc.TreeMismatchError, match="'odd' has other values on rank 1"):
+    with pytest.raises(pc.TreeMismatchError, match="'odd' has different values on rank 1"):
         count_check_bytes("body", "odd")
 
 

@@ -207,7 +207,7 @@ def test_first_sync_raises_if_ddp_already_averaged_or_state_is_missing_or_replic
     with torch.no_grad():
         seeds.bias += rank
     seeds(batch(0, rank, 3, 4)).sum().backward()
-    with pytest.raises(pc.TreeMismatchError, match=r"'bias' has other values on rank 1.*broadcast\(\).*before opt"):
+    with pytest.raises(pc.TreeMismatchError, match=r"'bias' has different values on rank 1.*broadcast\(\).*before opt"):
         pc.sync_grads(RING.pipeline, seeds)
     with pytest.raises(pc.TreeMismatchError, match=r"(?s)state = pc.sync_params\(pipeline, module, None\).*'bias' has"):
         pc.sync_params(pc.chain(pc.diloco(2), pc.ring_reduce()), seeds, None)

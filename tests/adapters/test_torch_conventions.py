@@ -125,7 +125,7 @@ def check_compiled_autograd(rank, n):
 
         model = build_model()
         optimizer, handle = build_sgd(model), pc.attach(MEAN, model)
-        with pytest.raises(pc.PipelineError, match=r"compiled autograd does not tell.*sync_grads"):
+        with pytest.raises(pc.PipelineError, match=r"compiled autograd does not report.*sync_grads"):
             take_compiled_steps(model, optimizer, rank, 1)
         handle.remove()
         take_compiled_steps(model, optimizer, rank, 2, lambda: pc.sync_grads(MEAN, model))

@@ -127,7 +127,7 @@ def test_an_error_in_one_inter_node_group_is_raised_on_all_ranks(rank, n):
     step(0)
     if rank == 0:
         handle._handle.state = handle.state | {"step": 5}
-    with pytest.raises(pc.PtcollectError, match="ranks brought different steps"):
+    with pytest.raises(pc.PtcollectError, match="ranks called with different steps"):
         step(1)
     dist.barrier()
     handle.remove()

@@ -83,7 +83,7 @@ def test_rank_saved_before_an_outer_step_adopts_the_weights_of_ranks_saved_after
     with layouts.record_warnings() as texts:
         train(model, optimizer, range(stop, 12) if then == "train" else ())
         handle.finish()
-    assert ["The late ranks continue from the weights of the others" in text for text in texts] == [True]
+    assert ["older checkpoints continue from the weights of the other ranks" in text for text in texts] == [True]
     assert_equal_on_ranks(model)
     if then == "finish":
         assert_close(model, [ahead], atol=0)
@@ -97,7 +97,7 @@ def test_per_rank_checkpoints_several_outer_steps_apart_are_rejected(rank, n):
         train(model, optimizer, range(first, first + 9))
         saves.append(copy.deepcopy(handle.state_dict(gather=False)))
     handle.load_state_dict(saves[rank])
-    with pytest.raises(pc.PipelineError, match=r"checkpoints of the steps \[9, 18\].*load the files of one save"):
+    with pytest.raises(pc.PipelineError, match=r"checkpoints of the steps \[9, 18\].*from the same checkpoint"):
         train(model, optimizer, range(4))
 
 
@@ -110,7 +110,7 @@ def test_loading_raises_if_the_ranks_of_a_replica_saved_at_different_steps(rank,
     if rank != 1:
         save_part(handle, tmp_path)
     dist.barrier()
-    with pytest.raises(pc.PipelineError, match="is of step"):
+    with pytest.raises(pc.PipelineError, match="was saved at step"):
         load_parts(handle, tmp_path)
     handle.finish()
 
@@ -121,7 +121,7 @@ def test_checkpoint_of_another_optimizer_type_loads_with_a_warning(rank, n):
     train(model, optimizer, range(6))
     saved, resumed = save_on_first_rank(handle), layouts.build("plain")
     resumed_optimizer = torch.optim.Adam(resumed.parameters())
-    with pytest.warns(RuntimeWarning, match="state of SGD .* and attach knows Adam"):
+    with pytest.warns(RuntimeWarning, match="state of SGD .* but attach was given Adam"):
         load(saved, pc.attach(handle.pipeline, resumed, resumed_optimizer))
     train(model, torch.optim.Adam(model.parameters()), range(6, 12))
     train(resumed, resumed_optimizer, range(6, 12))

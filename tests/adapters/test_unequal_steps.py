@@ -381,7 +381,7 @@ def test_editing_weights_after_a_skipped_first_step_raises_and_the_suggested_fix
         model[0].weight.data.clamp_(-0.1, 0.1)
 
     model, optimizer, _ = start_run()
-    with pytest.raises(pc.TreeMismatchError, match=r"call optimizer.zero_grad\(\) and optimizer.step\(\) in place"):
+    with pytest.raises(pc.TreeMismatchError, match=r"call optimizer.zero_grad\(\) and optimizer.step\(\) instead"):
         train(model, optimizer, range(5), take_clipped_step)
     model, optimizer, _ = start_run()
     train(model, optimizer, range(4), partial(take_clipped_step, follows_advice=True))

@@ -215,12 +215,12 @@ def test_an_unknown_name_lists_the_known_ones():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: C.int8(0), "int8(block): expected a whole number from 1 on, got 0"),
-        (lambda: C.int8(2.5), "int8(block): expected a whole number from 1 on, got 2.5"),
+        (lambda: C.int8(0), "int8(block): expected an integer >= 1, got 0"),
+        (lambda: C.int8(2.5), "int8(block): expected an integer >= 1, got 2.5"),
         (lambda: C.int4(-1), "int4(block)"),
         (lambda: C.int4(True), "int4(block)"),
         (lambda: C.fp8("256"), "fp8(block)"),
-        (lambda: C.sign(0), "sign(block): expected a whole number from 1 on, got 0"),
+        (lambda: C.sign(0), "sign(block): expected an integer >= 1, got 0"),
         (lambda: C.topk(0), "topk(ratio): expected a fraction above 0 and at most 1, got 0"),
         (lambda: C.topk(1.5), "topk(ratio)"),
         (lambda: C.topk(math.nan), "topk(ratio)"),
@@ -242,7 +242,7 @@ def test_non_codec_argument_raises_type_error():
 
 
 def test_payload_size_that_differs_from_wire_bytes_raises():
-    with pytest.raises(pc.PipelineError, match=r"packed 3 numbers.*wire_bytes promises 6"):
+    with pytest.raises(pc.PipelineError, match=r"encoded 3 elements.*wire_bytes\(\) declares 6"):
         pc.simulate(pc.chain(pc.compress(_Liar()), pc.all_gather_avg()), [torch.ones(3)] * 2)
 
 

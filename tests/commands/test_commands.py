@@ -136,7 +136,7 @@ def test_shapes_are_read_from_json(tmp_path: Path):
     for content, message in (
         ("{}", "expected names and shapes"),
         ("[1", "cannot be read as JSON"),
-        ('{"a": [2.5]}', r"'a': expected a list of whole numbers, got \[2.5\]"),
+        ('{"a": [2.5]}', r"'a': expected a list of non-negative integers, got \[2.5\]"),
     ):
         file.write_text(content)
         with pytest.raises(ValueError, match=message):
@@ -168,9 +168,15 @@ def facts(rank: int, **changes: Any) -> Facts:
 
 
 CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]] = {
-    "all is well": (agreement.world, [facts(0), facts(1)], "ok", "2 of 2 came, on 2 hosts", ""),
-    "one is missing": (agreement.world, [facts(1)], "failed", "rank 0 of 2 never came; rank 1 did", "not started"),
-    "a number twice": (agreement.world, [facts(0), facts(1), facts(1)], "failed", "rank 1 came more than", "same RANK"),
+    "all is well": (agreement.world, [facts(0), facts(1)], "ok", "2 of 2 ranks connected, on 2 hosts", ""),
+    "one is missing": (
+        agreement.world,
+        [facts(1)],
+        "failed",
+        "rank 0 of 2 never connected; only rank 1 did",
+        "was started",
+    ),
+    "a number twice": (agreement.world, [facts(0), facts(1), facts(1)], "failed", "rank 1 connected more", "same RANK"),
     "other worlds": (
         agreement.world,
         [facts(0), facts(1, world_size=3), facts(2)],
@@ -183,7 +189,7 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         [facts(0), facts(1, torch="2.12.1")],
         "failed",
         "torch 2.13.0 on rank 0, 2.12.1 on rank 1",
-        "one version of torch",
+        "the same version of torch",
     ),
     "a torch of the future": (
         agreement.versions,
@@ -241,7 +247,7 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         agreement.interfaces,
         [facts(0), facts(1, chosen="")],
         "failed",
-        "rank 1 on host1: gloo would listen on 127.0.1.1, which other hosts cannot reach (the name host1 stands for",
+        "rank 1 on host1: gloo would listen on 127.0.1.1, which other hosts cannot reach (the host name host1 resolves",
         "export GLOO_SOCKET_IFNAME=eth0",
     ),
     "several interfaces": (
@@ -249,7 +255,8 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         [facts(0), facts(1, chosen="", interfaces={"docker0": "172.17.0.1", "eth0": "10.0.0.2", "ib0": "10.1.0.2"})],
         "failed",
         "127.0.1.1",
-        "export GLOO_SOCKET_IFNAME=eth0 there (if other hosts do not reach that, one of ib0, docker0)",
+        "export GLOO_SOCKET_IFNAME=eth0 on that host (if other hosts cannot reach that interface, "
+        "try one of ib0, docker0)",
     ),
     "loopback across hosts": (
         agreement.interfaces,
@@ -269,7 +276,7 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         agreement.interfaces,
         [facts(0), facts(1, chosen="ib0")],
         "failed",
-        "rank 1 on host1: GLOO_SOCKET_IFNAME=ib0, and there is no interface ib0",
+        "rank 1 on host1: GLOO_SOCKET_IFNAME=ib0, but there is no interface ib0",
         "the interfaces are lo, eth0; export GLOO_SOCKET_IFNAME=eth0",
     ),
     "an interface without address": (
@@ -279,12 +286,12 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         "rank 1 on host1: interface eth0 has no usable address",
         "down",
     ),
-    "threads that fit": (agreement.threads, [facts(0), facts(1)], "ok", "at most 8 a rank", ""),
+    "threads that fit": (agreement.threads, [facts(0), facts(1)], "ok", "at most 8 per rank", ""),
     "threads that have cores of their own": (
         agreement.threads,
         [facts(0, machine="a"), facts(1, machine="a", cores=[*range(8, 16)])],
         "ok",
-        "at most 8 a rank",
+        "at most 8 per rank",
         "",
     ),
     "threads that do not": (
@@ -333,9 +340,9 @@ def test_launch_error_under_slurm_gives_srun_advice_instead_of_torchrun(wrong: d
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"MASTER_ADDR": ""}, "MASTER_ADDR not set, but RANK, WORLD_SIZE, MASTER_PORT"),
-        ({"RANK": "2"}, "RANK=2 with WORLD_SIZE=2: ranks run from 0 to 1"),
-        ({"RANK": "one"}, "RANK='one' is not a whole number"),
+        ({"MASTER_ADDR": ""}, "MASTER_ADDR not set; found only RANK, WORLD_SIZE, MASTER_PORT"),
+        ({"RANK": "2"}, "RANK=2 with WORLD_SIZE=2: expected a RANK from 0 to 1"),
+        ({"RANK": "one"}, "RANK='one' is not an integer"),
     ],
 )
 def test_invalid_launch_environment_raises(changes: dict[str, str], message: str):
@@ -344,9 +351,9 @@ def test_invalid_launch_environment_raises(changes: dict[str, str], message: str
 
 
 def test_unreachable_store_raises_with_its_address():
-    with pytest.raises(LaunchError, match=r"rank 1 reaches no store at MASTER_ADDR=127\.0\.0\.1 .*not started"):
+    with pytest.raises(LaunchError, match=r"rank 1 cannot reach .* store at MASTER_ADDR=127\.0\.0\.1 .*is running"):
         connect(read_launch({**WELL, "MASTER_PORT": str(free_port())}), 1.0)
-    with pytest.raises(LaunchError, match=r"no[.]such[.]host[.]invalid is no name that this host can resolve"):
+    with pytest.raises(LaunchError, match=r"no[.]such[.]host[.]invalid cannot be resolved on this host"):
         connect(read_launch({**WELL, "MASTER_ADDR": "no.such.host.invalid"}), 1.0)
 
 
@@ -421,10 +428,10 @@ def told() -> dict[str, Any]:
     ("name", "code", "failures"),
     [
         ("well", 0, []),
-        ("without rank 2", 1, ["rank 2 of 3 never came; ranks 0-1 did"]),
-        ("an interface that is not there", 1, ["GLOO_SOCKET_IFNAME=eth77, and there is no interface eth77"]),
+        ("without rank 2", 1, ["rank 2 of 3 never connected; only ranks 0-1 did"]),
+        ("an interface that is not there", 1, ["GLOO_SOCKET_IFNAME=eth77, but there is no interface eth77"]),
         ("another torch", 1, [f"torch {torch.__version__} on ranks 0, 2, 2.12.1 on rank 1"]),
-        ("another world", 1, ["ranks 0-1 with WORLD_SIZE=3; rank 2 with WORLD_SIZE=4", "rank 3 of 4 never came"]),
+        ("another world", 1, ["ranks 0-1 with WORLD_SIZE=3; rank 2 with WORLD_SIZE=4", "rank 3 of 4 never connected"]),
         ("two that cannot talk", 1, ["ranks 1 and 2 (127.0.0.1 and 127.0.0.1): no connection: refused"]),
         ("a rank that dies", 1, ["rank 2 never reported back"]),
     ],
@@ -597,7 +604,7 @@ def test_local_ranks_that_take_too_long_are_killed():
     ("options", "message"),
     [
         (["bench"], "torchrun --nproc-per-node 4 -m ptcollect bench"),
-        (["bench", "--pipelines", "rounds"], "sends once in 20 steps"),
+        (["bench", "--pipelines", "rounds"], "communicates only once in 20 steps"),
         (["bench", "--local", "2", "--json", "nowhere/out.json"], "there is no folder nowhere"),
         (["bench", "--local", "2", "--pipelines", "dens"], "'dens' is not a public name"),
         (["bench", "--local", "2", "--sizes", "25MB,x"], "expected bytes as an int or a size such as"),

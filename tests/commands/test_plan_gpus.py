@@ -283,13 +283,15 @@ def test_a_pipeline_with_unknown_convergence_is_recommended_with_a_caution(run):
 def test_all_ranks_are_simulated_for_an_asymmetric_reducer(run):
     rows, _ = run("--params", "1000", "--pipelines", "gather_avg()")
     assert rows["gather_avg()"]["bytes"] == 4000
-    assert "no overlap is counted" in rows["gather_avg()"]["warnings"][-1]
+    assert "assumes no overlap" in rows["gather_avg()"]["warnings"][-1]
 
 
 def test_plan_warns_if_latency_dominates_or_a_pipeline_sends_more_than_a_dense_ring(run):
     wide = 'chain(bucketize(), compress("bf16"), all_gather_avg())'
     rows, _ = run("--params", "1000", "--latency", "50ms", "--pipelines", f"dense,{wide}")
-    assert rows["dense"]["warnings"] == ["latency decides, 100% of the time: fewer rounds help, fewer bytes do not"]
+    assert rows["dense"]["warnings"] == [
+        "latency decides the transfer time (100% of it): reduce the number of communication rounds, not the bytes"
+    ]
     assert rows[wide]["warnings"][0].startswith("sends 2 times the bytes of a dense ring")
 
 
@@ -317,7 +319,7 @@ def test_the_chart_includes_the_stock_pytorch_baseline(run, tmp_path):
         (("--wrapper", "hsdp", *NODES, "--pipelines", "hierarchical"), "expected a pipeline without mesh dims"),
         (("--backend", "mpi"), '--backend: expected "gloo" or "nccl"'),
         (("--memory-bandwidth", "fast"), "--memory-bandwidth: expected"),
-        (("--ranks-per-node", 3), "8 ranks do not fill nodes of 3"),
+        (("--ranks-per-node", 3), "8 is not divisible by ranks_per_node=3"),
         (("--micro-batches", 0), "--micro-batches"),
         (("--frozen-params", "many"), "--frozen-params: expected"),
         (("--world", 0), "plan(world)"),

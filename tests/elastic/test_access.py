@@ -121,4 +121,4 @@ def test_averaging_over_tcp_is_correct_and_a_lost_peer_raises(start_calls, reduc
 def test_peers_with_different_tokens_do_not_connect(start_calls):
     errors = [call.exception() for call in start_calls(pc.ring_reduce(), [torch.ones(2)] * 2, "xy")]
     assert [type(error) for error in errors] == [pc.PeerLostError] * 2
-    assert "a has another token" in str(errors[1])
+    assert "a has a different authentication token" in str(errors[1])

@@ -90,7 +90,7 @@ def test_the_download_times_out_only_when_no_data_arrives(link):
     for _ in range(8):
         time.sleep(0.25)
         relay.limit += 200_000
-    with pytest.raises(OSError, match=rf"127.0.0.1:{relay.port}: the server was silent for 1.5 s"):
+    with pytest.raises(OSError, match=rf"127.0.0.1:{relay.port}: the worker .* sent no data for 1.5 s"):
         download.result()
     assert reports[-1][0] > relay.limit - 100_000
 

@@ -36,16 +36,17 @@ def test_workers_select_the_highest_priority_training_state_even_if_most_hold_an
 
 def test_a_worker_from_another_run_may_join_only_if_it_has_not_trained():
     assert Identity(id="b", since=200.0).find_conflict(RUNNING) is None
-    assert "run b, the members to run a" in Identity(id="b", since=200.0, trained=True).find_conflict(RUNNING)
+    conflict = Identity(id="b", since=200.0, trained=True).find_conflict(RUNNING)
+    assert "run b, but the other workers belong to run a" in conflict
 
 
 def test_incompatible_workers_are_rejected_and_logged_and_the_run_continues(cluster, caplog):
     member = cluster.add(make_layer(1.0), run="ours")
     theirs = MEAN.init(make_layer(-5.0)) | {"step": 10**6}
     strangers = [
-        ("belongs to run unknown, the members to run 'ours'", make_layer(), MEAN, {"state": theirs}),
+        ("belongs to run unknown, but the other workers belong to run 'ours'", make_layer(), MEAN, {"state": theirs}),
         ("belongs to run 'theirs'", make_layer(), MEAN, {"run": "theirs", "new": True}),
-        ("another pipeline", make_layer(), pc.recipes.diloco(1), {"new": True}),
+        ("a different pipeline", make_layer(), pc.recipes.diloco(1), {"new": True}),
         (r"'weight' is \(4, 6\) torch.float32 here and \(4, 4\)", make_layer(width=6), MEAN, {}),
         ("torch.bfloat16 here", make_layer().bfloat16(), MEAN, {}),
     ]

@@ -157,7 +157,7 @@ def join_with_different_sharding(rank: int, n: int) -> str:
 def test_a_replica_group_with_different_sharding_raises():
     one, other, alone = run(3, join_with_different_sharding, group=False)
     assert one == other == "1 rounds"
-    assert "holds the model in 1 parts, the others in 2" in alone
+    assert "splits the model into 1 shards, but the others into 2" in alone
 
 
 def train_while_a_rank_dies(rank: int, n: int) -> Any:
@@ -186,7 +186,7 @@ def test_a_replica_group_that_loses_a_rank_raises_and_other_groups_continue():
 
 @on_ranks(2)
 def test_rounds_requires_the_island_argument_in_a_multi_rank_process_group(rank: int, n: int):
-    with pytest.raises(pc.PipelineError, match=r"one of 2 that torch.distributed knows; pass island="):
+    with pytest.raises(pc.PipelineError, match=r"one of 2 ranks in torch.distributed, .*; pass island="):
         pc.rounds(pc.chain(pc.diloco(1), pc.ring_reduce()), Line(), None)  # type: ignore[arg-type]
 
 

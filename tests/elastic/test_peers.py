@@ -89,7 +89,7 @@ def test_survivors_of_a_lost_peer_continue_in_a_new_group():
 
 def wait_for_absent_peer(rank: int, n: int) -> str:
     peers = make_peers(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
-    with pytest.raises(pc.PeerLostError, match="found no connection to all 3 ranks") as caught:
+    with pytest.raises(pc.PeerLostError, match="could not connect to all 3 ranks") as caught:
         pc.ring_reduce()(torch.ones(2), group=peers)
     return str(caught.value)
 
@@ -117,8 +117,8 @@ def test_peers_listen_on_the_interface_that_routes_to_the_store(toward, monkeypa
 @pytest.mark.parametrize(
     ("names", "me", "store", "message"),
     [
-        (("a", "b"), "c", "h:1/x", "'c' among them"),
-        (("a", "a"), "a", "h:1/x", "different names"),
+        (("a", "b"), "c", "h:1/x", "include me='c'"),
+        (("a", "a"), "a", "h:1/x", "unique names"),
         (("a", "b"), "a", "h:1", "host:port/prefix"),
     ],
 )

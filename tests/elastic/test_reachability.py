@@ -159,7 +159,7 @@ def test_a_wildcard_host_advertises_the_local_address_that_reaches_the_lighthous
     [
         ("http://127.0.0.1", None, 'expected "host" or "host:port"'),
         (41000, None, 'expected "host" or "host:port"'),
-        ("0.0.0.0", None, "that others can dial"),
+        ("0.0.0.0", None, "that other workers can connect to"),
         ("127.0.0.1:41000", None, "a port needs ports="),
         ("127.0.0.1:65535", range(29600, 29603), "from 65535 to 65537"),
     ],

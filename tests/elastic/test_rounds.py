@@ -99,13 +99,14 @@ def start_with_different_weights(rank: int, n: int) -> str:
     model = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(model.weight, float(rank))
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    with pytest.raises(pc.TreeMismatchError, match="begin with the same seed") as caught:
+    with pytest.raises(pc.TreeMismatchError, match="use the same seed") as caught:
         pc.rounds(sync, model, Scripted(rank, ["ab"] * 3, 0, "anywhere"), every=0.0, new=True, patience=20.0)
     return str(caught.value)
 
 
 def test_workers_that_start_a_run_with_different_weights_raise():
-    assert all("'weight' has other values" in message for message in run(2, start_with_different_weights, group=False))
+    messages = run(2, start_with_different_weights, group=False)
+    assert all("'weight' has different values" in message for message in messages)
 
 
 def test_a_loaded_state_moves_to_the_models_device():
@@ -184,9 +185,9 @@ def with_a_layer_more(theirs: dict[str, Any]) -> dict[str, Any]:
     [
         (
             lambda theirs: {**theirs, "made at": theirs["made at"].replace('"pipeline": "', '"pipeline": "x')},
-            "the others run another pipeline",
+            "the other workers run a different pipeline",
         ),
-        (with_a_layer_more, "'more' takes part here or with the others"),
+        (with_a_layer_more, "'more' is synchronized either by this worker or by the others"),
     ],
 )
 def test_a_worker_with_another_pipeline_or_model_cannot_join(changed, message):
@@ -244,9 +245,9 @@ class Useless(Alone):
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        (None, "nobody told who is there"),
+        (None, "the lighthouse has not formed a quorum"),
         (OSError("the lighthouse is away"), "the lighthouse is away"),
-        (Gathering(None, -1, ""), "nobody had a state to begin with; give new=True"),
+        (Gathering(None, -1, ""), "no worker has a state to start from; pass new=True"),
         (Gathering(None, 3, "http://127.0.0.1:1/"), "Connection refused"),
     ],
 )
@@ -298,7 +299,7 @@ def test_repeated_failures_give_one_warning(caplog, script, cause):
     rounds.close()
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == bool(cause)
-    assert all(re.search(rf"2 attempts .* \d+ s since its last good round; .*{cause}", each) for each in warnings)
+    assert all(re.search(rf"2 attempts .* \d+ s since its last successful round; .*{cause}", each) for each in warnings)
 
 
 def test_an_overdue_quorum_gives_a_warning(caplog, monkeypatch):
@@ -308,7 +309,7 @@ def test_an_overdue_quorum_gives_a_warning(caplog, monkeypatch):
     monkeypatch.setattr("ptcollect.elastic.member._ANSWER_SECONDS", 0.0)
     step_until_event_count(rounds, caplog.records, 1)
     rounds.close()
-    assert re.search(r"no quorum has formed, .* since its last good round; .*min_replicas", caplog.text)
+    assert re.search(r"no quorum has formed, .* since its last successful round; .*min_replicas", caplog.text)
 
 
 def test_time_in_a_failed_download_does_not_count_toward_the_join_timeout():
@@ -376,7 +377,7 @@ def test_unfreezing_a_parameter_that_was_frozen_at_the_start_raises():
     model.bias.requires_grad_(False)
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True)
     model.bias.requires_grad_(True)
-    with pytest.raises(pc.PipelineError, match=r"'bias' was frozen when rounds began.* unfreeze it before pc.rounds"):
+    with pytest.raises(pc.PipelineError, match=r"'bias' was frozen when pc.rounds.* unfreeze it before pc.rounds"):
         step_until_event_count(rounds, [], 1)
 
 
@@ -489,7 +490,7 @@ def test_peers_accepts_a_list_and_malformed_elastic_arguments_raise():
         pc.rounds(SYNC, torch.nn.Linear(1, 1), None, every="60 steps")
     with pytest.raises(TypeError, match=r"pc.lighthouse\(.*ask, serve, fetch and close, got 'http://head:29510'"):
         pc.rounds(SYNC, torch.nn.Linear(1, 1), "http://head:29510")
-    with pytest.raises(ValueError, match=r'expected one such as "http://head:29510", got \'head:29510\''):
+    with pytest.raises(ValueError, match=r'expected an address such as "http://head:29510", got \'head:29510\''):
         pc.lighthouse("head:29510")
 
 

@@ -197,7 +197,7 @@ def check_broken_backward(rank, n):
     ddp = build_ddp(RING)
     ddp.module[1].register_forward_hook(break_backward)
     allow_aborts()
-    with pytest.raises(MemoryError if rank else pc.PeerLostError, match=r"out of memory|broke off"):
+    with pytest.raises(MemoryError if rank else pc.PeerLostError, match=r"out of memory|was interrupted"):
         take_step(ddp)
     dist.all_reduce(torch.zeros(1))
     assert_mean_works(rank, n)

@@ -95,7 +95,7 @@ def check_lightning_resumes_from_per_rank_state_files(folder):
     if rank() == 0:
         shutil.rmtree(folder / "whole" / f"step={SAVE_AT}.ckpt.ptcollect")
     dist.barrier()
-    with pytest.raises(pc.PipelineError, match="copy that folder with the checkpoint"):
+    with pytest.raises(pc.PipelineError, match="copy that folder together with the checkpoint"):
         train("Lightning", Job(DILOCO, folder / "again", folder / "whole"))
 
 
@@ -126,7 +126,7 @@ def check_compressed_shards_resume(setup, folder):
 
 @cases(setup=FRAMEWORKS)
 def check_diloco_between_shards_is_refused(setup, folder):
-    with pytest.raises(pc.PipelineError, match="hold different parts"):
+    with pytest.raises(pc.PipelineError, match="hold different shards"):
         train(setup, Job(DILOCO, folder, sharded=True))
 
 

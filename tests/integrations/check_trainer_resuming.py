@@ -107,7 +107,7 @@ def check_a_damaged_part_raises_on_all_ranks(folder, pipeline, damaged):
     damages = [
         (intact[: len(intact) // 2], f"cannot read {path}"),
         (b"", f"cannot read {path}"),
-        ((folder / "checkpoint-8" / name).read_bytes(), f"{path} is of step 8"),
+        ((folder / "checkpoint-8" / name).read_bytes(), f"{path} was saved at step 8"),
     ]
     for content, message in damages:
         dist.barrier()
@@ -123,7 +123,7 @@ def check_a_disk_without_parts_raises_on_all_ranks(folder):
         train(make_trainer("out", "diloco", save_on_each_node=True))
         if rank() == 1:
             shutil.rmtree("out/checkpoint-4/ptcollect")
-        with pytest.raises(pc.PipelineError, match=r"rank 1 finds no part .* in out/checkpoint-4/ptcollect"):
+        with pytest.raises(pc.PipelineError, match=r"rank 1 finds no state file .* in out/checkpoint-4/ptcollect"):
             train(make_trainer("out", "diloco", save_on_each_node=True), "out/checkpoint-4")
 
 

@@ -170,10 +170,10 @@ def test_a_packet_of_the_wrong_size_is_an_error(codec, excess, mode):
     packet, into = torch.zeros(codec.wire_bytes(300) + excess, dtype=torch.uint8), torch.ones(300)
     with mode():
         with pytest.raises(
-            ValueError, match=rf"expected a packet of {codec.wire_bytes(300)} .* got \({len(packet)},\)"
+            ValueError, match=rf"an encoded payload of {codec.wire_bytes(300)} .* got \({len(packet)},\)"
         ):
             codec.accumulate(packet, into, 0.0, 1.0)
-        with pytest.raises(ValueError, match="expected a packet"):
+        with pytest.raises(ValueError, match="expected an encoded payload"):
             codec.hop(Hop(Row.over(into), received=packet, out=Row.over(into)), KEY)
     assert into.eq(1).all()
 

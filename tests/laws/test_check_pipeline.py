@@ -206,18 +206,18 @@ FAULTS = {
     "exact resume.*plain data": pc.chain(remembers(lambda x: Fraction(1)), RING),
     "NaN propagation": pc.chain(pc.compress(hides_nan()), pc.reducer(robust=True)(take_mean)()),
     "conservation": pc.chain(pc.error_feedback(), pc.compress("int4"), misplaces_residual()),
-    "true declarations.*declare uses_step": declare(lambda x, tree, comm: comm.step > 500),
-    "true declarations.*`leafwise`": declare(
+    "correct declarations.*declare uses_step": declare(lambda x, tree, comm: comm.step > 500),
+    "correct declarations.*`leafwise`": declare(
         lambda x, tree, comm: tree["scale"] if len(tree) > 1 else 1, leafwise=True
     ),
-    "true declarations.*`elementwise`": declare(lambda x, tree, comm: x.norm(), elementwise=True),
-    "true declarations.*`robust`": declare(lambda x, tree, comm: 1, robust=True),
-    "true declarations.*gossips": declare(lambda x, tree, comm: 1, gossips=True),
-    "true declarations.*takes no mean": pc.reducer(take_soft_maximum)(),
-    "true declarations.*`copies`": pc.reducer(copies=True)(take_mean)(),
-    "true declarations.*`keeps_dropped`": pc.reducer(keeps_dropped=True)(take_mean)(),
-    "true declarations.*`same_peers`": pc.reducer(consensus=False, averages=False, same_peers=True)(rotate)(),
-    "the same result everywhere": declare(draw_from_global_seed),
+    "correct declarations.*`elementwise`": declare(lambda x, tree, comm: x.norm(), elementwise=True),
+    "correct declarations.*`robust`": declare(lambda x, tree, comm: 1, robust=True),
+    "correct declarations.*gossips": declare(lambda x, tree, comm: 1, gossips=True),
+    "correct declarations.*does not return the mean": pc.reducer(take_soft_maximum)(),
+    "correct declarations.*`copies`": pc.reducer(copies=True)(take_mean)(),
+    "correct declarations.*`keeps_dropped`": pc.reducer(keeps_dropped=True)(take_mean)(),
+    "correct declarations.*`same_peers`": pc.reducer(consensus=False, averages=False, same_peers=True)(rotate)(),
+    "consistency with pc.vmap": declare(draw_from_global_seed),
     "derivatives": pc.reducer(consensus=False, averages=False, transpose="self")(shift_right.function)(),
 }
 
@@ -225,7 +225,7 @@ FAULTS = {
 @pytest.mark.filterwarnings("ignore:.*reads context.step")
 @pytest.mark.parametrize("law", FAULTS)
 def test_faulty_stage_raises_an_error_that_names_the_violated_invariant(law):
-    with pytest.raises(AssertionError, match=f"breaks the law of {law}"):
+    with pytest.raises(AssertionError, match=f"failed the check for {law}"):
         check_pipeline(FAULTS[law])
 
 
@@ -248,9 +248,9 @@ async def mean_of_node_means(x, comm):
 
 @pytest.mark.parametrize(
     ("faulty", "nodes", "law"),
-    [(mean_within_node(), 2, "agreement on 4"), (mean_of_node_means(), ["a", "a", "b"], "true declarations on 3")],
+    [(mean_within_node(), 2, "agreement on 4"), (mean_of_node_means(), ["a", "a", "b"], "correct declarations on 3")],
 )
 def test_check_pipeline_with_the_nodes_option_detects_multi_node_bugs(faulty, nodes, law):
     check_pipeline(faulty)
-    with pytest.raises(AssertionError, match=f"law of {law} ranks with nodes="):
+    with pytest.raises(AssertionError, match=f"check for {law} ranks with nodes="):
         check_pipeline(faulty, nodes=nodes)

@@ -139,7 +139,7 @@ MISTAKES = {
     "diloco.*runs on weights": (pc.PipelineError, lambda: {"pipeline": "diloco"}),
     "gossip_avg.*runs on weights": (pc.PipelineError, lambda: {"pipeline": 'gossip_avg("ring")'}),
     "more than warmup=4 steps, got 4": (ValueError, lambda: {"warmup": 4}),
-    "from 0 on, got -1": (ValueError, lambda: {"warmup": -1}),
+    ">= 0, got -1": (ValueError, lambda: {"warmup": -1}),
     "at least 2 ranks, got 1": (ValueError, lambda: {"steps": [[GRAD]]}),
     "one pytree per rank, got dict": (TypeError, lambda: {"steps": [{"w": GRAD}]}),
     "got 'b' on only one": (ValueError, lambda: {"steps": [[{"w": GRAD}, {"w": -GRAD, "b": GRAD}]]}),

@@ -131,7 +131,7 @@ def test_the_fsdp_hook_averages_replicas(rank, n):
     torch.testing.assert_close(model.weight.grad.full_tensor(), reference.weight.grad, rtol=0, atol=1e-3)
     assert hook.state["step"] == 2
     for stage in (pc.low_rank(2), pc.clip_by_global_norm(1.0)):
-        with deprecated("sync_fsdp"), pytest.raises(pc.PipelineError, match="a flat part"):
+        with deprecated("sync_fsdp"), pytest.raises(pc.PipelineError, match="a flattened shard"):
             pc.as_fsdp_hook(pc.chain(stage, pc.ring_reduce()), mesh["replicate"])
 
 

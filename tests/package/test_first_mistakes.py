@@ -130,7 +130,7 @@ def test_error_for_a_quoted_call_in_a_pipeline_string_suggests_removing_the_quot
 
 
 def test_error_for_a_malformed_topology_lists_the_known_names():
-    with pytest.raises(ValueError, match=r"unknown topology 'ring\('; known by name: .*'ring'"):
+    with pytest.raises(ValueError, match=r"unknown topology 'ring\('; expected one of .*'ring'"):
         pc.gossip_avg("ring(")
 
 

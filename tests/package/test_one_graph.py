@@ -197,10 +197,10 @@ def test_unsupported_calls_under_fullgraph_raise_descriptive_errors(rank: int, n
     delayed = pc.chain(pc.streaming_diloco(4, fragments=1, delay=1), MEAN)
     delayed_state, mapped = delayed.init(x), pc.vmap(MEAN)
     refusals = [
-        ("no derivative and no vmap", torch.func.grad(lambda x: MEAN(x * x).sum())),
-        ("no derivative and no vmap", torch.func.vmap(lambda x: MEAN(x))),
-        ("no derivative and no vmap", lambda x: torch.func.jvp(lambda x: MEAN(x), (x,), (x,))),
-        ("no derivative and no vmap", lambda x: MEAN(x * leaf, differentiable=True)),
+        ("does not support autograd or vmap", torch.func.grad(lambda x: MEAN(x * x).sum())),
+        ("does not support autograd or vmap", torch.func.vmap(lambda x: MEAN(x))),
+        ("does not support autograd or vmap", lambda x: torch.func.jvp(lambda x: MEAN(x), (x,), (x,))),
+        ("does not support autograd or vmap", lambda x: MEAN(x * leaf, differentiable=True)),
         ("pass differentiable=False", lambda x: MEAN(x * leaf)),
         ("pass differentiable=False", lambda x: MEAN(x, weight=leaf.square().sum())),
         ('missing="zeros"', lambda x: MEAN([x, None], missing="zeros")),

@@ -95,7 +95,7 @@ def test_call_suggested_by_a_parse_error_is_valid_or_names_its_required_argument
 
 @pytest.mark.parametrize("text", ['"int8"', "'recipes.diloco(10)'"])
 def test_error_for_extra_quotes_suggests_removing_them(text):
-    assert read_error(parse_pipeline, text).endswith("in quotes of its own; remove them")
+    assert read_error(parse_pipeline, text).endswith("enclosed in extra quotes; remove them")
 
 
 @pytest.mark.parametrize("text", ["ring", "error_feedback", "sgd", "int9"])

@@ -89,5 +89,5 @@ class guarded(pc.Transform):
 @pytest.mark.parametrize("option", [threading.Lock(), (number for number in ()), {"a": [threading.Lock()]}])
 def test_options_that_cannot_be_compared_across_ranks_raise(option: Any):
     pipeline = pc.chain(guarded(option), pc.ring_reduce())
-    with pytest.raises(pc.PipelineError, match=r"ranks cannot compare a .*(lock|generator).*use a number, text"):
+    with pytest.raises(pc.PipelineError, match=r"cannot compare a .*(lock|generator).*use a number, a string"):
         pc.simulate(pipeline, [torch.ones(2), torch.zeros(2)])

@@ -144,7 +144,7 @@ def test_simulate_infers_the_node_layout_from_a_two_level_link():
     [
         ({"nodes": [0, 1]}, r"nodes=\.\.\.\): expected the node of each of the 3 ranks.*got \[0, 1\]"),
         ({"nodes": [[0, 1], [2], [3]]}, r"as an int or a string"),
-        ({"nodes": 0}, r"the ranks in a node.*from 1 on, got 0"),
+        ({"nodes": 0}, r"the ranks in a node.*>= 1, got 0"),
         ({"backend": "cuda"}, r"expected \"gloo\" or \"nccl\", got 'cuda'"),
     ],
 )

@@ -62,7 +62,7 @@ def test_numpy_scalars_count_as_python_numbers(rank, n):
     ],
 )
 def test_passing_scalar_data_to_a_reducer_factory_raises_a_usage_hint(call):
-    with pytest.raises(pc.PipelineError, match="options come first, the tree afterwards"):
+    with pytest.raises(pc.PipelineError, match="create the pipeline first, then call it on the tensors"):
         call()
 
 
@@ -135,7 +135,7 @@ def test_torch_reduce_ops_are_equivalent_to_their_string_names():
 def test_max_rejects_differentiation_sharding_and_complex_inputs():
     with pytest.raises(pc.PipelineError, match="has no derivative"):
         torch.func.grad(lambda x: pc.vmap(MAX)(x).sum())(torch.arange(2.0))
-    with pytest.raises(pc.PipelineError, match="gives no mean or sum"):
+    with pytest.raises(pc.PipelineError, match="needs a reducer that gives every rank a mean or sum"):
         pc.chain(pc.shard("local"), pc.all_reduce("max", axis="node"))
     with pytest.raises(pc.PipelineError, match="is complex"):
         pc.simulate(MAX, [torch.tensor(1j)] * 2)

@@ -287,14 +287,14 @@ def test_error_feedback_preserves_the_sum_for_changing_mixed_dtype_inputs():
 @pytest.mark.parametrize(
     ("stages", "message"),
     [
-        ((pc.compress("int8"), pc.gossip_avg()), "estimates are of what fixed neighbours know"),
-        ((pc.gossip_avg("ring"),), "has nothing to feed back"),
-        ((pc.compress("int8"), pc.shard("local"), pc.gossip_avg("ring", axis="node")), "encodes by itself"),
+        ((pc.compress("int8"), pc.gossip_avg()), "needs fixed neighbors"),
+        ((pc.gossip_avg("ring"),), "has no compression error to feed back"),
+        ((pc.compress("int8"), pc.shard("local"), pc.gossip_avg("ring", axis="node")), "encodes tensors itself"),
         (
             (pc.compress("int8"), pc.partition({"a": pc.gossip_avg("ring"), "*": pc.ring_reduce()})),
-            "estimates to gossip and residuals to ring_reduce()",
+            "different state for gossip than for ring_reduce()",
         ),
-        ((pc.compress("int8"), pc.push_sum(TRIANGLE)), "takes no mean of all ranks"),
+        ((pc.compress("int8"), pc.push_sum(TRIANGLE)), "not return a global mean"),
     ],
 )
 def test_error_feedback_rejects_unsupported_gossip_pipelines(stages, message):
@@ -422,16 +422,16 @@ def test_push_sum_does_not_mutate_its_inputs_or_states():
             "column 0 of the mixing matrix sums to 1.1",
         ),
         (lambda: pc.push_sum([[0.9, 0.1], [0.2, 0.8]]), pc.PipelineError, "column 0 of the mixing matrix sums to 1.1"),
-        (lambda: pc.gossip_avg("ring", step_size=0), ValueError, "above 0 and up to 1"),
-        (lambda: pc.gossip_avg("ring", step_size=1.5), ValueError, "above 0 and up to 1"),
-        (lambda: pc.chain(pc.low_rank(2), pc.gossip_avg("ring")), pc.PipelineError, "use a reducer with consensus"),
+        (lambda: pc.gossip_avg("ring", step_size=0), ValueError, "in (0, 1]"),
+        (lambda: pc.gossip_avg("ring", step_size=1.5), ValueError, "in (0, 1]"),
+        (lambda: pc.chain(pc.low_rank(2), pc.gossip_avg("ring")), pc.PipelineError, "all ranks the same result"),
         (lambda: pc.as_ddp_hook(pc.gossip_avg("ring")), pc.PipelineError, 'gossip_avg("ring")'),
         (lambda: pc.as_ddp_hook(pc.chain(pc.bucketize(), pc.push_sum())), pc.PipelineError, "push_sum("),
         (lambda: pc.overlap(pc.gossip_avg(), torch.nn.Linear(1, 1)), pc.PipelineError, "gossip_avg()"),
         (
             lambda: pc.simulate(pc.gossip_avg([[0.5, 0.5], [0.5, 0.5]]), [torch.ones(1)] * 3),
             ValueError,
-            "has 2 ranks, numbered from 0, and the group has 3",
+            "has 2 ranks, numbered from 0, but the group has 3",
         ),
         (
             lambda: pc.simulate(pc.push_sum(TRIANGLE), [torch.ones(1)] * 3, weights=[1, 2, 3]),

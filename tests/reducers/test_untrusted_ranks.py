@@ -61,14 +61,14 @@ def ranks(*values: float) -> list[Tensor]:
 @pytest.mark.parametrize(
     ("run", "says"),
     [
-        (lambda: pc.trimmed_mean(0), r"trimmed_mean\(f\): expected a whole number from 1"),
+        (lambda: pc.trimmed_mean(0), r"trimmed_mean\(f\): expected an integer >= 1"),
         (
             lambda: pc.simulate(pc.trimmed_mean(2), ranks(1, 2, 3, 4)),
-            "leaves out 4 ranks at every number, and there are 4",
+            "needs more than 4 ranks, got 4",
         ),
         (lambda: pc.capped_avg(times=0.0), r"capped_avg\(times\): expected a positive number"),
         (lambda: pc.simulate(pc.median_avg(), ranks(1, 2, 3), weights=[1, 1, 2]), "weight"),
-        (lambda: pc.chain(pc.error_feedback(), pc.compress("int8"), pc.median_avg()), "takes no mean of all ranks"),
+        (lambda: pc.chain(pc.error_feedback(), pc.compress("int8"), pc.median_avg()), "not return a global mean"),
     ],
 )
 def test_invalid_robust_reducer_configurations_raise(run, says):

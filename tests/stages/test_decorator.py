@@ -297,7 +297,7 @@ def test_invalid_transform_raises_with_its_source_location(inputs, body, declara
         (lambda: pc.transform(works_on="weights"), ValueError, '"parameters"'),
         (lambda: pc.transform(merges="mean"), ValueError, '"sum"'),
         (lambda: pc.chain(clamp, MEAN), pc.PipelineError, r"call it: clamp\(\)"),
-        (lambda: clamp({"w": GRADS}), pc.PipelineError, "the tree comes afterwards"),
+        (lambda: clamp({"w": GRADS}), pc.PipelineError, "then call it on the tensors"),
         (lambda: clamp(limt=2), TypeError, r"clamp\(limit=1.0\).*limt"),
     ],
 )
@@ -322,7 +322,7 @@ def test_calling_reduce_twice_works_but_raises_with_error_feedback():
 def test_stateful_transform_or_second_reduce_call_raises_under_fsdp(rank, n):
     model = fully_shard(nn.Linear(4, 4), mesh=init_device_mesh("cpu", (n,)))
     stateful = pc.transform(init=torch.zeros_like, elementwise=True)(lion.function)
-    with pytest.raises(pc.PipelineError, match="a state that uses it would be wrong"):
+    with pytest.raises(pc.PipelineError, match="state that the transform computes from it would be wrong"):
         pc.attach(pc.chain(stateful(), MEAN), model)
     pc.attach(pc.chain(variance(), MEAN), model)
     with pytest.raises(pc.PtcollectError, match="calls reduce twice between FSDP2's shards"):

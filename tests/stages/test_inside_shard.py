@@ -26,7 +26,7 @@ async def double(tree, reduce):
 def test_a_stage_that_needs_whole_leaves_warns_and_fails_check_pipeline(shard, reducer, axes):
     with pytest.warns(RuntimeWarning, match=r"normalize\(\) inside shard.*write chain\(normalize\(\), shard"):
         pipeline = pc.chain(shard, normalize(), reducer)
-    with pytest.raises(AssertionError, match=r"normalize\(\) looks at other elements; move it before `shard`"):
+    with pytest.raises(AssertionError, match=r"normalize\(\) .* on other elements; move it before `shard`"):
         pc.testing.check_pipeline(pipeline, axes=axes)
 
 

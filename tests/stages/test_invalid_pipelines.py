@@ -37,7 +37,7 @@ REFUSED = [
         lambda: pc.chain(pc.compress("bf16"), pc.bucketize(), pc.compress("fp16"), RING),
         ['compress("bf16")', 'compress("fp16")'],
     ),
-    (lambda: pc.compress("bf16")(pc.compress("bf16")(RING)), ['compress("bf16")', "only the inner one"]),
+    (lambda: pc.compress("bf16")(pc.compress("bf16")(RING)), ['compress("bf16")', "overrides it"]),
     # Encoded payloads that the native all-reduce cannot sum.
     (lambda: pc.chain(pc.compress(quarters()), pc.all_reduce()), ["compress(quarters())", "all_reduce()"]),
     (
@@ -45,7 +45,7 @@ REFUSED = [
         ["compress(quarters())", 'all_reduce(op="sum")'],
     ),
     # Two plans for one set of buckets.
-    (lambda: pc.chain(pc.bucketize(64), pc.bucketize(), RING), ["bucketize()", "bucketize(64)", "only the inner one"]),
+    (lambda: pc.chain(pc.bucketize(64), pc.bucketize(), RING), ["bucketize()", "bucketize(64)", "overrides it"]),
 ]
 
 
@@ -81,7 +81,7 @@ def test_invalid_chain_raises_at_construction_and_suggests_a_valid_chain(build, 
         (lambda: pc.chain(pc.bucketize, RING), ["bucketize itself", "call it: bucketize()"]),
         (lambda: pc.bucketize()(pc.ring_reduce), ["ring_reduce itself", "call it: ring_reduce()"]),
         (lambda: pc.chain("ring"), ["chain", "pipelines and transforms", "str", "'ring'"]),
-        (lambda: pc.bucketize()(pc.compress("bf16")), ["bucketize()", "wraps a pipeline", 'compress("bf16")']),
+        (lambda: pc.bucketize()(pc.compress("bf16")), ["bucketize()", "a pipeline to wrap", 'compress("bf16")']),
     ],
 )
 def test_passing_a_pytree_function_or_factory_as_option_or_stage_raises(build, parts):
@@ -108,7 +108,7 @@ def test_passing_a_pytree_function_or_factory_as_option_or_stage_raises(build, p
         (lambda: pc.ring_reduce(roof=1), TypeError, ["ring_reduce", "roof"]),
         (lambda: pc.ring_reduce(axis=0), TypeError, ["ring_reduce", "axis", "name of a mesh dim", "0"]),
         (lambda: pc.all_to_all_avg(op="sum"), TypeError, ["all_to_all_avg", "op"]),
-        (lambda: pc.broadcast(root=-1), ValueError, ["root", "from 0", "-1"]),
+        (lambda: pc.broadcast(root=-1), ValueError, ["root", ">= 0", "-1"]),
         (lambda: pc.gather_avg(root=1.0), ValueError, ["root", "int", "1.0"]),
         (lambda: pc.scale(float("nan")), ValueError, ["scale(factor)", "finite", "nan"]),
         (lambda: pc.scale("2"), ValueError, ["scale(factor)", "number", "'2'"]),
@@ -147,12 +147,12 @@ def test_invalid_stage_options_raise(build, kind, parts):
         (
             lambda: pc.simulate(pc.chain(momentum(), RING), [GRADS] * 2, [{"step": 0}] * 2),
             pc.PipelineError,
-            ["state is not that of", "momentum", "pipeline.init(params)"],
+            ["state does not belong to", "momentum", "pipeline.init(params)"],
         ),
         (
             lambda: pc.simulate(RING, [GRADS] * 2, [{"step": 1}] * 2),
             pc.PipelineError,
-            ["state is not that of", "ring_reduce()", "step"],
+            ["state does not belong to", "ring_reduce()", "step"],
         ),
         (lambda: pc.simulate(RING, []), ValueError, ["one tree per rank"]),
         (lambda: pc.simulate(RING, [GRADS], weights=[1, 2]), ValueError, ["1 weights", "got 2"]),

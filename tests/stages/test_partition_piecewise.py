@@ -276,9 +276,9 @@ def test_piecewise_of_stateless_pipelines_still_counts_steps():
         ({0: pc.bucketize()}, ("at step 0", "bucketize()", "reducer")),
         ({0: RING, 10: 8}, ("at step 10", "got 8")),
         ({0: torch.ones(1)}, ("tree",)),
-        ({0: RING, -1: RING}, ("whole number from 0 on", "-1")),
-        ({0: RING, 1.5: RING}, ("whole number from 0 on", "1.5")),
-        ({0: RING, "7": RING}, ("whole number from 0 on", "'7'")),
+        ({0: RING, -1: RING}, ("integer >= 0", "-1")),
+        ({0: RING, 1.5: RING}, ("integer >= 0", "1.5")),
+        ({0: RING, "7": RING}, ("integer >= 0", "'7'")),
     ],
 )
 def test_invalid_piecewise_arguments_raise(pieces, parts):

@@ -224,7 +224,7 @@ def test_rounds_to_consensus_matches_repeated_matrix_multiplication(name: str):
 def test_rounds_to_consensus_raises_if_the_tolerance_is_unreachable():
     apart = pc.topologies.matrix([[0, 1], [1, 0]])
     assert pc.spectral_gap(apart, 2) == 0
-    with pytest.raises(ValueError, match=r"does not come to 0\.1"):
+    with pytest.raises(ValueError, match=r"does not converge to tol=0\.1"):
         pc.rounds_to_consensus(apart, 2, 0.1)
     with pytest.raises(ValueError, match="between 0 and 1"):
         pc.rounds_to_consensus("ring", 4, 0)
@@ -252,9 +252,9 @@ def test_mixing_matrix_may_be_given_as_lists_tuples_or_a_tensor(given):
         ([[1.5, -0.5], [0.5, 0.5]], "row 0 has the weight -0.5 for rank 1"),
         ([[0.5, 0.5], [float("nan"), 0.5]], "row 1 has the weight nan"),
         ([[0.5, 0.5], [1.0]], "row 1 has 1 weights, expected 2"),
-        ([[1.0, 0.0], [0.0, 1.0]], "rank 1 never hears of rank 0"),
-        ([[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5], [0, 0, 0.5, 0.5]], "rank 2 never hears of rank 0"),
-        ([[1.0, 0.0], [0.5, 0.5]], "rank 1 is never heard of by rank 0"),
+        ([[1.0, 0.0], [0.0, 1.0]], "rank 1 is unreachable from rank 0"),
+        ([[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5], [0, 0, 0.5, 0.5]], "rank 2 is unreachable from rank 0"),
+        ([[1.0, 0.0], [0.5, 0.5]], "rank 1 cannot reach rank 0"),
     ],
 )
 def test_invalid_mixing_matrix_raises_and_names_the_row_or_rank(rows, message):
@@ -283,8 +283,8 @@ def test_networkx_graphs_convert_to_the_expected_mixing_matrices():
     ("make", "message"),
     [
         (lambda: nx.Graph([("a", "b")]), "expected the nodes 0 to 1, which are the ranks, got the node 'a'"),
-        (lambda: nx.Graph([(0, 1), (2, 3)]), "rank 2 never hears of rank 0"),
-        (lambda: nx.DiGraph([(0, 1), (1, 2)]), "rank 1 is never heard of by rank 0"),
+        (lambda: nx.Graph([(0, 1), (2, 3)]), "rank 2 is unreachable from rank 0"),
+        (lambda: nx.DiGraph([(0, 1), (1, 2)]), "rank 1 cannot reach rank 0"),
         (lambda: nx.Graph([(0, 1, {"weight": 0.5}), (1, 2)]), "the edge (1, 2) has no weight"),
         (lambda: nx.Graph([(0, 1, {"weight": 0.75}), (1, 2, {"weight": 0.75})]), "row 1 has the weight -0.5"),
         (lambda: [*nx.path_graph(3).edges, (2, 2)], "row 0 has 2 weights, expected 3"),
@@ -336,13 +336,17 @@ def test_gossip_stage_repr_shows_the_topology_name_or_constructor_call():
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda: pc.gossip_avg("rings"), ValueError, "unknown topology 'rings'; known by name: 'complete', 'ring'"),
+        (lambda: pc.gossip_avg("rings"), ValueError, "unknown topology 'rings'; expected one of 'complete', 'ring'"),
         (lambda: pc.gossip_avg(3), pc.PipelineError, "expected a topology: a name such as"),
         (lambda: pc.gossip_avg({"w": torch.ones(2)}), pc.PipelineError, "expected a topology"),
         (lambda: pc.gossip_avg(pc.topologies.ring), pc.PipelineError, "got the class ring; call it: ring()"),
-        (lambda: pc.topologies.base_k(0), ValueError, "base_k(k): expected a whole number from 1"),
-        (lambda: pc.mixing_matrix(pc.topologies.torus(rows=3), 8), ValueError, "8 ranks do not make 3 equal rows"),
-        (lambda: pc.mixing_matrix(THIRD, 4), ValueError, "has 3 ranks, numbered from 0, and the group has 4"),
+        (lambda: pc.topologies.base_k(0), ValueError, "base_k(k): expected an integer >= 1"),
+        (
+            lambda: pc.mixing_matrix(pc.topologies.torus(rows=3), 8),
+            ValueError,
+            "8 ranks cannot be divided into 3 equal rows",
+        ),
+        (lambda: pc.mixing_matrix(THIRD, 4), ValueError, "has 3 ranks, numbered from 0, but the group has 4"),
         (lambda: pc.topologies.graph([(0, 0)]), ValueError, "the edge (0, 0) joins rank 0 with itself"),
         (lambda: pc.topologies.graph([]), ValueError, "expected pairs of ranks, got none"),
         (lambda: pc.topologies.graph([(0, -1)]), ValueError, "got (0, -1)"),

@@ -123,7 +123,7 @@ def test_scheduled_compress_supports_repr_equality_and_pickle():
         (lambda: pc.chain(SCHEDULED, pc.all_reduce()), "piecewise"),
         (lambda: pc.chain(pc.compress(lambda step: None), MEAN), "at step 0.*got None.*piecewise"),
         (lambda: pc.chain(pc.compress(lambda step: "dense"), MEAN), "unknown codec.*piecewise"),
-        (lambda: pc.chain(SCHEDULED, pc.compress("bf16"), MEAN), "only the inner one"),
+        (lambda: pc.chain(SCHEDULED, pc.compress("bf16"), MEAN), "overrides it"),
         (lambda: pc.compress(pc.codecs.int8), r"call it: int8\(\)"),
         (lambda: pc.compress(type("mine", (pc.Codec,), {"__module__": __name__})), r"call it: mine\(\)"),
     ],

@@ -228,8 +228,14 @@ class doubled(pc.Transform):
 @pytest.mark.parametrize(
     ("build", "parts"),
     [
-        (lambda: pc.chain(FEEDBACK, pc.ring_reduce()), ("nothing to feed back", 'compress("bf16"), ring_reduce()')),
-        (lambda: pc.chain(FEEDBACK, pc.bucketize(), pc.all_to_all_avg()), ("nothing to feed back", "bucketize()")),
+        (
+            lambda: pc.chain(FEEDBACK, pc.ring_reduce()),
+            ("no compression error to feed back", 'compress("bf16"), ring_reduce()'),
+        ),
+        (
+            lambda: pc.chain(FEEDBACK, pc.bucketize(), pc.all_to_all_avg()),
+            ("no compression error to feed back", "bucketize()"),
+        ),
         (lambda: pc.chain(FEEDBACK, pc.compress("bf16"), pc.all_reduce()), ("all_reduce()", "ring_reduce()")),
         (lambda: pc.chain(FEEDBACK, pc.low_rank(2), pc.all_reduce()), ("all_reduce()", "ring_reduce()")),
         (
@@ -261,7 +267,7 @@ class doubled(pc.Transform):
         (lambda: pc.chain(pc.compress("topk"), pc.all_reduce()), ('compress("topk")', "all_reduce()")),
         (
             lambda: pc.chain(INT8, pc.compress("bf16"), pc.ring_reduce()),
-            ('compress("int8") around compress("bf16")', 'chain(compress("bf16"), ring_reduce())'),
+            ('compress("int8") has no effect, because compress("bf16")', 'chain(compress("bf16"), ring_reduce())'),
         ),
         (lambda: pc.error_feedback()({"w": torch.ones(1)}), ("tree", "error_feedback")),
         (lambda: pc.chain(pc.error_feedback, INT8, pc.ring_reduce()), ("error_feedback",)),
@@ -275,7 +281,9 @@ def test_invalid_error_feedback_compositions_raise_at_construction(build, parts)
 def test_mismatched_or_missing_state_raises():
     sync = pc.chain(FEEDBACK, INT8, pc.ring_reduce())
     state = sync.init({"w": torch.zeros(3)})
-    with pytest.raises(pc.PipelineError, match=r"\(3,\) .* as error_feedback.residual of leaf 'w', which needs \(4,\)"):
+    with pytest.raises(
+        pc.PipelineError, match=r"\(3,\) .* in error_feedback.residual for leaf 'w', but expected \(4,\)"
+    ):
         pc.simulate(sync, [{"w": torch.ones(4)}] * 2, [state] * 2)
     with pytest.raises(pc.PipelineError, match=r"(?s)keeps state \(error_feedback\).*init"):
         sync({"w": torch.ones(3)})
@@ -354,11 +362,11 @@ def test_residual_is_added_in_place_to_a_donated_gradient():
     ("build", "says"),
     [
         (lambda: pc.error_feedback(1.5), "error_feedback(decay): expected a number from 0 to 1, got 1.5"),
-        (lambda: pc.error_feedback(mix=0), "error_feedback(mix=...): expected a number above 0 and up to 1, got 0"),
-        (lambda: pc.error_feedback(keep=1), "error_feedback(keep=...): expected a number from 0 to below 1, got 1"),
+        (lambda: pc.error_feedback(mix=0), "error_feedback(mix=...): expected a number in (0, 1], got 0"),
+        (lambda: pc.error_feedback(keep=1), "error_feedback(keep=...): expected a number in [0, 1), got 1"),
         (lambda: pc.error_feedback(store="int4"), 'expected "int8", "bf16" or None, got \'int4\''),
-        (lambda: pc.momentum(1), "momentum(beta): expected a number from 0 to below 1, got 1"),
-        (lambda: pc.chain(pc.error_feedback(0.9), INT8, pc.gossip_avg("ring")), "gossip has no residuals"),
+        (lambda: pc.momentum(1), "momentum(beta): expected a number in [0, 1), got 1"),
+        (lambda: pc.chain(pc.error_feedback(0.9), INT8, pc.gossip_avg("ring")), "not kept with gossip"),
     ],
 )
 def test_out_of_range_options_raise(build, says):

@@ -105,7 +105,7 @@ def test_senders_avg_averages_only_over_ranks_with_nonzero_values():
 
 
 def test_invalid_linear_and_tiles_arguments_raise():
-    with pytest.raises(pc.PipelineError, match=re.escape("back gave (3, 2) for a leaf of (2, 3)")):
+    with pytest.raises(pc.PipelineError, match=re.escape("back() to restore the leaf's shape (2, 3), got (3, 2)")):
         pc.simulate(pc.chain(pc.linear(torch.t, torch.clone), pc.all_gather_avg()), [torch.ones(2, 3)] * 2)
     with pytest.raises(TypeError, match=re.escape("linear(back): expected a function of one tensor, got 3")):
         pc.linear(torch.t, 3)

@@ -396,7 +396,7 @@ def test_low_rank_does_not_mutate_inputs_or_states():
 @pytest.mark.parametrize(
     ("build", "parts"),
     [
-        (lambda: pc.chain(pc.low_rank(2), pc.gather_avg()), ("low_rank(2)", "gather_avg()", "consensus")),
+        (lambda: pc.chain(pc.low_rank(2), pc.gather_avg()), ("low_rank(2)", "gather_avg()", "the same result")),
         (lambda: pc.chain(pc.low_rank(2), pc.low_rank(1), RING), ("low_rank(1) inside low_rank(2)",)),
         (
             lambda: pc.chain(pc.low_rank(2), pc.error_feedback(), pc.compress("int8"), RING),
@@ -415,14 +415,14 @@ def test_invalid_low_rank_compositions_raise_at_construction(build, parts):
 
 @pytest.mark.parametrize("rank", [0, -1, 1.5, True, "2"])
 def test_invalid_approximation_rank_raises(rank):
-    with pytest.raises(ValueError, match=re.escape(f"low_rank(rank): expected a whole number from 1 on, got {rank!r}")):
+    with pytest.raises(ValueError, match=re.escape(f"low_rank(rank): expected an integer >= 1, got {rank!r}")):
         pc.low_rank(rank)
 
 
 def test_state_with_a_mismatched_shape_raises():
     sync = pc.chain(pc.low_rank(2), RING)
     state = sync.init({"w": torch.zeros(9, 9)})
-    with pytest.raises(pc.PipelineError, match=r"\(9, 2\) .* as low_rank.basis of leaf 'w', which needs \(10, 2\)"):
+    with pytest.raises(pc.PipelineError, match=r"\(9, 2\) .* in low_rank.basis for leaf 'w', but expected \(10, 2\)"):
         pc.simulate(sync, [{"w": torch.ones(9, 10)}] * 2, [state] * 2)
 
 

@@ -299,29 +299,29 @@ SHARD, NODE = pc.shard("local"), pc.ring_reduce(axis="node")
         (lambda: pc.chain(pc.ring_reduce(), SHARD), ['shard("local")', "no reducer", "ring_reduce()"]),
         (lambda: pc.chain(NODE, SHARD), ['shard("local")', "no reducer", 'ring_reduce(axis="node")']),
         (lambda: SHARD(pc.scale(2.0)), ['shard("local")', "no reducer", "scale(2.0)"]),
-        (lambda: pc.chain(SHARD, pc.ring_reduce()), ["ring_reduce()", 'shard("local")', "names no dim"]),
-        (lambda: pc.chain(SHARD, pc.ring_reduce(axis="local")), ['shard("local")', "'local'", "another part"]),
-        (lambda: pc.chain(SHARD, SHARD, NODE), ['shard("local")', "'local'", "another part"]),
-        (lambda: pc.chain(SHARD, pc.bucketize(), NODE), ["bucketize()", 'shard("local")', "flat parts"]),
-        (lambda: pc.chain(SHARD, pc.low_rank(2), NODE), ["low_rank(2)", 'shard("local")', "flat parts"]),
-        (lambda: pc.chain(SHARD, pc.skip_nonfinite(), NODE), ["skip_nonfinite()", 'shard("local")', "flat parts"]),
-        (lambda: pc.chain(SHARD, pc.clip_by_global_norm(1.0), NODE), ["clip_by_global_norm(1.0)", "flat parts"]),
-        (lambda: SHARD(pc.chain(NODE, pc.clip_by_value(1.0))), ["clip_by_value(1.0)", "flat parts"]),
-        (lambda: pc.chain(SHARD, pc.broadcast(axis="node")), ['broadcast(axis="node")', "no mean or sum"]),
-        (lambda: pc.chain(SHARD, pc.gather_avg(axis="node")), ['gather_avg(axis="node")', "no mean or sum"]),
+        (lambda: pc.chain(SHARD, pc.ring_reduce()), ["ring_reduce()", 'shard("local")', "needs axis="]),
+        (lambda: pc.chain(SHARD, pc.ring_reduce(axis="local")), ['shard("local")', "'local'", "different shards"]),
+        (lambda: pc.chain(SHARD, SHARD, NODE), ['shard("local")', "'local'", "different shards"]),
+        (lambda: pc.chain(SHARD, pc.bucketize(), NODE), ["bucketize()", 'shard("local")', "flattened shard"]),
+        (lambda: pc.chain(SHARD, pc.low_rank(2), NODE), ["low_rank(2)", 'shard("local")', "flattened shard"]),
+        (lambda: pc.chain(SHARD, pc.skip_nonfinite(), NODE), ["skip_nonfinite()", 'shard("local")', "flattened shard"]),
+        (lambda: pc.chain(SHARD, pc.clip_by_global_norm(1.0), NODE), ["clip_by_global_norm(1.0)", "flattened shard"]),
+        (lambda: SHARD(pc.chain(NODE, pc.clip_by_value(1.0))), ["clip_by_value(1.0)", "flattened shard"]),
+        (lambda: pc.chain(SHARD, pc.broadcast(axis="node")), ['broadcast(axis="node")', "every rank a mean or sum"]),
+        (lambda: pc.chain(SHARD, pc.gather_avg(axis="node")), ['gather_avg(axis="node")', "every rank a mean or sum"]),
         (
             lambda: SHARD(pc.chain(NODE, pc.ring_reduce(op="sum", axis="rack"))),
             ['shard("local")', "a mean along one dim and a sum along another"],
         ),
         (
             lambda: pc.chain(SHARD, pc.error_feedback(), pc.compress("int8"), NODE),
-            ["error_feedback()", 'shard("local")', "flat parts"],
+            ["error_feedback()", 'shard("local")', "flattened shard"],
         ),
         # Two codecs with no communication between them.
-        (lambda: pc.chain(pc.compress("bf16"), pc.compress("int8"), SHARD, NODE), ["only the inner one would count"]),
+        (lambda: pc.chain(pc.compress("bf16"), pc.compress("int8"), SHARD, NODE), ["overrides it before anything"]),
         (
             lambda: pc.chain(SHARD, pc.compress("bf16"), pc.compress("int8"), NODE),
-            ["only the inner one would count"],
+            ["overrides it before anything"],
         ),
     ],
 )
@@ -343,13 +343,13 @@ def test_int8_payloads_into_a_native_all_reduce_raise():
         with pytest.raises(pc.PipelineError, match=all_of('compress("int8")', "native all-reduce")):
             pc.chain(*refused, native)
     pc.chain(pc.compress("int8"), SHARD, pc.compress("bf16"), native)  # only the inner one's are summed natively
-    with pytest.raises(pc.PipelineError, match="cannot report what it lost"):
+    with pytest.raises(pc.PipelineError, match="cannot report its compression error"):
         pc.chain(pc.error_feedback(), pc.compress("int8"), SHARD, pc.compress("bf16"), native)
 
 
 def test_partition_or_piecewise_inside_shard_raises():
     for inner in (pc.partition({"*": NODE}), pc.piecewise({0: NODE})):
-        with pytest.raises(pc.PipelineError, match=all_of("flat parts", 'give each pipeline in it a shard("local")')):
+        with pytest.raises(pc.PipelineError, match=all_of("flattened shard", 'move shard("local") into each pipeline')):
             SHARD(inner)
     inputs = [{"w": torch.full((3,), 10.0**rank), "b": torch.full((2,), 10.0**rank)} for rank in range(6)]
     sync = pc.partition({"w": pc.chain(SHARD, NODE), "*": pc.chain(pc.shard("node"), pc.ring_reduce(axis="local"))})

@@ -192,10 +192,10 @@ def test_sharded_pipeline_round_trips_through_repr_and_pickle():
     [
         (FLAT, r"write chain\(bucketize\(\), shard\(\)"),
         (pc.chain(pc.error_feedback(), SQRT8, pc.ring_reduce()), r"write chain\(error_feedback\(\), shard\(\)"),
-        (pc.median_avg(), r"no mean or sum.*chain\(shard\(\), all_to_all_avg\(\)\)"),
+        (pc.median_avg(), r"every rank a mean or sum.*chain\(shard\(\), all_to_all_avg\(\)\)"),
         (pc.capped_avg(), r"would depend on which ranks share a node; leave shard\(\) out"),
         (pc.senders_avg(), "would depend on which ranks share a node"),
-        (pc.chain(pc.shard("a"), pc.ring_reduce(axis="b")), "finds the nodes along one dim"),
+        (pc.chain(pc.shard("a"), pc.ring_reduce(axis="b")), "detect nodes along only one mesh dim"),
     ],
     ids=repr,
 )

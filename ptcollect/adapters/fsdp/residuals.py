@@ -128,8 +128,8 @@ class ShardResiduals:
         )
         if size > share:
             warn_caller(
-                f"{owner}: each rank keeps {size / 1000000000.0:.3g} GB of residuals, and twice that during backward, "
-                f"which is more than the {share / 1000000000.0:.3g} GB of its weights, gradients and Adam's state. To "
+                f"{owner}: each rank keeps {size / 1e9:.3g} GB of residuals, and twice that during backward, "
+                f"which is more than the {share / 1e9:.3g} GB of its weights, gradients and Adam's state. To "
                 'avoid residuals, use "sqrt8"; under HSDP, the residuals are sharded too',
                 RuntimeWarning,
             )

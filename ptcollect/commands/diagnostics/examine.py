@@ -113,8 +113,8 @@ def _summarize_pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> 
         latency, at = max((times["small"], pair) for pair, times in good.items())
         large, slowest = max((times["large"] / 2, pair) for pair, times in good.items())
         what = (
-            f"all {len(good)} can send and receive; slowest: {latency * 1000000.0:.0f} us for an 8-byte round trip "
-            f"({at}), {LARGE / large / 1000000.0:.0f} MB/s at 1 MiB ({slowest})"
+            f"all {len(good)} can send and receive; slowest: {latency * 1e6:.0f} us for an 8-byte round trip "
+            f"({at}), {LARGE / large / 1e6:.0f} MB/s at 1 MiB ({slowest})"
         )
         findings.append(Finding("pairs", "ok", what))
     return findings

@@ -277,10 +277,10 @@ def test_survivors_of_a_lost_rank_must_reshard_their_states():
     sync = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.all_to_all_avg())
     states = pc.simulate(sync, [gradients(rank, 0) for rank in range(4)]).states
     with pytest.raises(
-        pc.PipelineError, match=r"that of rank 0 of 4, and this is rank 0 of 3.*pc.reshard\(pipeline, states, 3\)"
+        pc.PipelineError, match=r"to rank 0 of 4, but was passed to rank 0 of 3.*pc.reshard\(pipeline, states, 3\)"
     ):
         pc.simulate(sync, [gradients(rank, 1) for rank in range(3)], [states[0], states[1], states[3]])
-    with pytest.raises(pc.PipelineError, match="that of rank 0 of 4, and this is rank 1 of 4"):
+    with pytest.raises(pc.PipelineError, match="belongs to rank 0 of 4, but was passed to rank 1 of 4"):
         pc.simulate(sync, [gradients(rank, 1) for rank in range(4)], [states[0]] * 4)
     alone = [pc.reshard(sync, [states[rank]], 3)[0] for rank in (0, 1, 3)]  # each rank has only its own state
     for rank, state in zip((0, 1, 3), alone, strict=True):
@@ -329,13 +329,11 @@ def test_reshard_does_not_sum_parameters_in_flight_between_gossip_ranks():
 
 def test_reshard_and_consolidate_reject_invalid_arguments():
     for ranks in (0, -1, 1.5, True):
-        with pytest.raises(
-            ValueError, match=re.escape(f"reshard(ranks): expected a whole number from 1 on, got {ranks}")
-        ):
+        with pytest.raises(ValueError, match=re.escape(f"reshard(ranks): expected an integer >= 1, got {ranks}")):
             pc.reshard(NUMBERED, make_states(2), ranks)
     with pytest.raises(ValueError, match="expected the states of all ranks, got none"):
         pc.reshard(NUMBERED, [], 2)
-    with pytest.raises(pc.PipelineError, match=r"state is not that of chain.*skip_nonfinite"):
+    with pytest.raises(pc.PipelineError, match=r"state does not belong to chain.*skip_nonfinite"):
         pc.reshard(NUMBERED, [*make_states(2), {"step": 5}], 1)
     for function in (pc.reshard, pc.consolidate):
         with pytest.raises(TypeError, match="the pipeline comes first; got list"):
@@ -345,7 +343,7 @@ def test_reshard_and_consolidate_reject_invalid_arguments():
 def test_reshard_rejects_states_of_different_steps():
     states = make_states(2)
     states[1]["step"] = 6
-    with pytest.raises(ValueError, match=r"reshard: the states differ.*step"):
+    with pytest.raises(ValueError, match=r"reshard: expected states from the same step"):
         pc.reshard(NUMBERED, states, 1)
 
 

@@ -55,7 +55,7 @@ def save_and_load_shards(rank, n, folder):
     params, group = {"w": DTensor.from_local(torch.zeros(2), mesh["shard"], [Shard(0)])}, mesh["replicate"]
     state = SYNC.init(params) | make_state(rank + 1)
     dcp.save({"sync": pc.consolidate(SYNC, state, group, gather=False)}, checkpoint_id=folder)
-    with pytest.raises(pc.PipelineError, match="a whole model, got that of shard"):
+    with pytest.raises(pc.PipelineError, match="a whole model, got the state of shard"):
         pc.read_checkpoint(SYNC, ZEROS, folder)
     return pc.read_checkpoint(SYNC, params, folder, group=group)["error_feedback"]["residual"]["w"][0].item()
 
@@ -77,7 +77,7 @@ def test_a_state_stays_valid_when_the_number_of_sharded_mesh_dims_changes(rank, 
         result, state = SYNC.update(now, SYNC.init(before), group=mesh["replicate"])
         assert result["w"].to_local().tolist() == [1.0 + rank // 2] * 2
         assert state["shard"].count(" of 2") == 2
-    with pytest.raises(pc.PipelineError, match=r"expected the state of shard . of 2 \(shard\), got that of"):
+    with pytest.raises(pc.PipelineError, match=r"expected the state of shard . of 2 \(shard\), got the state of"):
         SYNC.update(dense, SYNC.init(dense) | {"shard": f"shard {1 - rank // 2} of 2 (shard)"}, group=mesh["replicate"])
 
 
@@ -100,9 +100,9 @@ def test_read_checkpoint_handles_more_saved_ranks_than_the_dcp_template_has_keys
 
 
 def test_incomplete_checkpoints_are_refused():
-    with pytest.raises(pc.PipelineError, match=r"lacks what rank 0 of 2.*gather=True"):
+    with pytest.raises(pc.PipelineError, match=r"missing the per-rank state of rank 0 of 2.*gather=True"):
         pc.simulate(SYNC, [ZEROS], [pack_checkpoint(make_state(1), SYNC.by_state_key, Slot(1, 2), {})])
-    with pytest.raises(pc.PipelineError, match="of step 5, but rank 0 saved its part at step 4"):
+    with pytest.raises(pc.PipelineError, match="saved at step 5, but rank 0 saved its part at step 4"):
         pc.simulate(SYNC, [ZEROS], [pack_parts([make_state(1, step=4), make_state(1, step=5)])])
 
 

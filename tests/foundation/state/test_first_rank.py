@@ -74,7 +74,9 @@ def test_choco_gossip_cannot_resume_from_a_checkpoint_saved_only_by_rank_0(rank,
     if rank > 0:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "only the first of")
-            with pytest.raises(pc.PipelineError, match=f"lacks what rank {rank} of {n} had of its own.*on all ranks"):
+            with pytest.raises(
+                pc.PipelineError, match=f"missing the per-rank state of rank {rank} of {n}.*on all ranks"
+            ):
                 resumed.handle.load_state_dict(saved)
         torch.testing.assert_close(resumed.copy_values(), before, rtol=0, atol=0)
 

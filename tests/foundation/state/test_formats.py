@@ -81,7 +81,7 @@ def test_a_distributed_checkpoint_loaded_on_one_rank_keeps_the_mean_residual(ver
     torch.testing.assert_close(write.flatten(state["error_feedback"]["residual"]), mean)
     with pytest.raises(pc.PipelineError, match=r"key='sync'.*'in_flight'"):
         pc.read_checkpoint(sync, write.make_tree(0), tmp_path / "folder")
-    with pytest.raises(pc.PipelineError, match="state is not that of"):
+    with pytest.raises(pc.PipelineError, match="state does not belong to"):
         pc.read_checkpoint(FEEDBACK, write.make_tree(0), tmp_path / "folder", key="in_flight")
 
 

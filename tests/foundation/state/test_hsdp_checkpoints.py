@@ -147,7 +147,7 @@ def test_residuals_of_summed_gradients_are_preserved_when_loaded_with_group_shar
 def test_loading_hsdp_residuals_into_a_handle_with_an_explicit_group_raises(rank, n, tmp_path):
     model, handle = start()
     run_backward(model)
-    with pytest.raises(pc.PipelineError, match="does not fit"):
+    with pytest.raises(pc.PipelineError, match="state does not match"):
         transfer(handle, start(group=build_mesh(2, 2)["replicate"])[1], "file", tmp_path)
 
 
@@ -181,7 +181,7 @@ def test_residuals_of_column_shards_are_refused_on_another_number_of_shards(rank
         )
         handles.append(pc.attach(LOSSY, model))
         model(torch.randn(2, 8)).sum().backward()
-    with pytest.raises(pc.PipelineError, match="as many shards along any dim but the first"):
+    with pytest.raises(pc.PipelineError, match="number of shards unchanged .* along a dim other than 0"):
         transfer(*handles, "file", tmp_path)
 
 
@@ -194,7 +194,7 @@ def save_stage(rank, n):
 
 def load_stage(rank, n, saved):
     handle = pc.attach(LOSSY, shard(build_mesh(2, 2)["shard"]))
-    with pytest.warns(RuntimeWarning, match="other pipeline stages"):
+    with pytest.warns(RuntimeWarning, match="other pipeline-parallel stages"):
         handle.load_state_dict(saved)
 
 

@@ -278,7 +278,7 @@ def test_a_node_saved_before_an_outer_step_adopts_the_state_of_a_node_saved_afte
     run.end()
     resumed = Run()
     resumed.handle.load_state_dict(late if rank >= 2 else early)
-    with pytest.warns(RuntimeWarning, match="The late ranks continue"):
+    with pytest.warns(RuntimeWarning, match="The ranks with older checkpoints continue"):
         anchor, momentum = read_whole_state(resumed)
     reference = Reference(2, 2).train(range(4))
     assert_close(anchor, reference.anchors)

@@ -159,7 +159,9 @@ def test_diloco_requires_init_before_it_accepts_a_new_parameter(rounds):
     sync = pc.chain(rounds, pc.ring_reduce())
     before, both = {"a": torch.zeros(2)}, {"a": torch.zeros(2), "b": torch.ones(2)}
     old_states = pc.simulate(sync, [before] * 2, [sync.init(before)] * 2).states
-    with pytest.raises(pc.PipelineError, match=r"(?s)has none for 'b'.*state = pipeline.init\(module, state\)"):
+    with pytest.raises(
+        pc.PipelineError, match=r"(?s)no initial value for parameter 'b'.*state = pipeline.init\(module, state\)"
+    ):
         pc.simulate(sync, [both] * 2, old_states)
     states = [sync.init(both, state) for state in old_states]
     assert states[0]["step"] == 1
@@ -199,10 +201,10 @@ def change_residual(function):
     ("change", "says"),
     [
         (change_residual(torch.Tensor.half), r"\(9, 9\) torch.float16 as error_feedback.residual .* torch.float32"),
-        (change_residual(torch.Tensor.double), r"torch.float64 as error_feedback.residual of leaf 'w'"),
-        (change_residual(lambda e: e[0]), r"\(9,\) torch.float32 as error_feedback.residual of leaf 'w'"),
-        (change_residual(lambda e: 3), r"has a number \(int\) as error_feedback.residual of leaf 'w'"),
-        (lambda state: state["low_rank"]["basis"].clear(), r"has a .* for leaf 'w' and no low_rank.basis"),
+        (change_residual(torch.Tensor.double), r"torch.float64 in error_feedback.residual for leaf 'w'"),
+        (change_residual(lambda e: e[0]), r"\(9,\) torch.float32 in error_feedback.residual for leaf 'w'"),
+        (change_residual(lambda e: 3), r"has a number \(int\) in error_feedback.residual for leaf 'w'"),
+        (lambda state: state["low_rank"]["basis"].clear(), r"has .* for leaf 'w' but no low_rank.basis"),
         (lambda state: state["error_feedback"].clear(), r"has no error_feedback.residual"),
         (lambda state: state.update(low_rank=None), r"has no low_rank"),
         (lambda state: state.pop("low_rank"), r"expected the keys .*'low_rank'"),
@@ -215,7 +217,7 @@ def test_a_corrupted_state_raises_an_error_that_names_the_entry(change, says):
 
 def test_a_low_rank_state_of_another_approximation_rank_raises():
     other = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.ring_reduce())
-    with pytest.raises(pc.PipelineError, match=r"\(9, 1\) .* as low_rank.basis of leaf 'w', which needs \(9, 2\)"):
+    with pytest.raises(pc.PipelineError, match=r"\(9, 1\) .* in low_rank.basis for leaf 'w', but expected \(9, 2\)"):
         pc.simulate(other, [{"w": torch.eye(9)}] * 2, make_damaged_states(lambda state: None))
 
 
@@ -225,7 +227,7 @@ def test_a_choco_gossip_state_of_another_topology_raises():
 
     ring = pc.simulate(choco("ring"), [{"w": torch.full((3,), float(rank))} for rank in range(4)])
     with pytest.raises(
-        pc.PipelineError, match=r'made for gossip_avg\("ring"\), and this is gossip_avg\("exponential"\)'
+        pc.PipelineError, match=r'created for gossip_avg\("ring"\), but this pipeline uses gossip_avg\("exponential"\)'
     ):
         pc.simulate(choco("exponential"), ring.trees, ring.states)
 

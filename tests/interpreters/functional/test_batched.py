@@ -226,9 +226,9 @@ def test_a_wrong_payload_size_bool_dtype_or_too_few_ranks_raise_under_vmap():
         def wire_bytes(self, numel):
             return 1
 
-    with pytest.raises(pc.PipelineError, match="its wire_bytes promises 1"):
+    with pytest.raises(pc.PipelineError, match=r"its wire_bytes\(\) declares 1"):
         pc.vmap(pc.chain(pc.compress(short()), GATHER).update, (0, None))(torch.ones(2, 3), {"step": 0})
     with pytest.raises(pc.PipelineError, match="cannot hold a sum or a mean"):
         pc.vmap(pc.chain(INT8, RING))(torch.ones(2, 3, dtype=torch.bool))
-    with pytest.raises(ValueError, match="leaves out 2 ranks"):
+    with pytest.raises(ValueError, match="needs more than 2 ranks"):
         pc.vmap(pc.chain(INT8, pc.trimmed_mean(1)))(torch.ones(2, 3))

@@ -192,7 +192,7 @@ def test_mismatched_differentiable_calls_and_invalid_weights_raise(rank, n):
         (second if rank else third).backward()
     with pytest.raises(pc.TreeMismatchError, match="a differentiable or batched call"):
         MEAN(x, differentiable=bool(rank))
-    with pytest.raises(ValueError if rank else pc.PeerLostError, match="not negative"):
+    with pytest.raises(ValueError if rank else pc.PeerLostError, match="non-negative"):
         MEAN(x, weight=torch.tensor(-1.0 if rank else 1.0), differentiable=True)
     with pytest.raises(ValueError, match="all ranks are zero"):
         MEAN(x, weight=torch.tensor(0.0), differentiable=True)

@@ -102,13 +102,13 @@ def test_random_values_under_vmap_differ_by_rank_unless_the_generator_comes_from
     expected = torch.rand(3, generator=Key(1, "clients", 0, 0).generator(CPU))
     assert torch.equal(draw(lambda: Key(1, "clients", 0, 0).generator(CPU)), expected.expand(RANKS, 3))
     assert len(draw(lambda: seed(0)).unique(dim=0)) == RANKS
-    with pytest.raises(pc.PipelineError, match="a Key cannot hold the rank"):
+    with pytest.raises(pc.PipelineError, match="the rank is a batched tensor and cannot seed"):
         pc.vmap(lambda rank: Key(0, "own", rank, 0).generator(CPU))(torch.arange(RANKS))
 
 
 def test_an_untraceable_stage_is_not_differentiable_and_its_exceptions_propagate():
     sync = pc.chain(before(RANK_BY_RANK["a branch on the rank"]), RING)
-    with pytest.raises(pc.PipelineError, match=r"has no derivative; .* needs Python values"):
+    with pytest.raises(pc.PipelineError, match=r"has no derivative; .* reads tensors as Python values"):
         pc.vmap(torch.func.grad(lambda x: sync.update(x, {"step": 0})[0].sum()))(X)
     with pytest.raises(ZeroDivisionError, match="by zero"):
         pc.vmap(pc.chain(before(lambda x, comm: 1 / 0), RING).update)(X, {"step": 0})

@@ -120,9 +120,9 @@ def test_invalid_vmap_usage_raises_descriptive_errors():
         pc.vmap(diloco.update)(x, diloco.init(x[0]))
     with pytest.raises(pc.TreeMismatchError, match="replicas differ"):
         pc.vmap(diloco.update)(x, pc.vmap(diloco.init)(x))
-    with pytest.raises(ValueError, match="no argument has a dimension"):
+    with pytest.raises(ValueError, match="no tensor argument is mapped over"):
         pc.vmap(RING, None)(x)
-    with pytest.raises(ValueError, match="make 4 ranks, got a batch of 3"):
+    with pytest.raises(ValueError, match="require 4 ranks, got a batch of 3"):
         pc.vmap(RING, axes={"a": 2, "b": 2})(x)
     with pytest.raises(ValueError, match="root=5 is out of range"):
         pc.vmap(pc.broadcast(5))(x)

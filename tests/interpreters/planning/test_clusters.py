@@ -41,7 +41,7 @@ def test_planning_one_representative_rank_matches_all_ranks_on_several_nodes(tex
 def test_unequal_nodes_are_planned_rank_by_rank():
     options = {"world": 5, "link": pc.Link("1gbit"), "nodes": 3}
     assert len(set(pc.plan(pc.parse("int8"), "1M", **options).bytes)) > 1
-    with pytest.raises(pc.PipelineError, match="unequal sets of ranks"):
+    with pytest.raises(pc.PipelineError, match="unequal subgroups of ranks"):
         pc.plan(pc.parse("int8"), "1M", every_rank=False, **options)
 
 

@@ -274,9 +274,9 @@ def test_custom_reducers_can_be_planned_unless_they_read_values():
     line = pc.plan(down_the_line(), {"w": (1000,)}, world=5, link=link, check="off")
     assert (line.bytes, line.messages) == ([4000] * 4 + [0], [1, 1, 1, 1, 0])
     assert 8.0 <= line.seconds <= 8.0 + 3 * (1.0 + 8 / 4e3)  # four hops, and at most the three rounds of the marks
-    with pytest.raises(pc.PipelineError, match=r"looks\(\) looks at values, and a plan has none"):
+    with pytest.raises(pc.PipelineError, match=r"looks\(\) reads tensor values, but plan.* meta tensors"):
         pc.plan(looks(), {"w": (10,)}, world=2, link=link)
-    with pytest.raises(pc.PipelineError, match=r"down_the_line does something else on every rank.*smaller world"):
+    with pytest.raises(pc.PipelineError, match=r"down_the_line has .* differs between ranks.*smaller world"):
         pc.plan(down_the_line(), {"w": (10,)}, world=5, link=link, every_rank=False)
 
 
@@ -316,9 +316,9 @@ def test_invalid_links_world_sizes_and_codec_speeds_raise_descriptive_errors():
         pc.Link("100GBps")  # bytes, not bits
     with pytest.raises(ValueError, match=r"square matrix, got rows of \[2, 3\]"):
         pc.Link([[1, 1], [1, 1, 1]])
-    with pytest.raises(ValueError, match="the matrix is for 2 ranks, and there are 3"):
+    with pytest.raises(ValueError, match="the matrix is for 2 ranks, but the world size is 3"):
         pc.plan(RING, {"w": (3,)}, world=3, link=pc.Link([[1, 1], [1, 1]]))
-    with pytest.raises(ValueError, match="3 ranks do not fill nodes of 2"):
+    with pytest.raises(ValueError, match="3 is not divisible by ranks_per_node=2"):
         pc.plan(RING, {"w": (3,)}, world=3, link=pc.two_level(MILLI, MILLI, 2))
     with pytest.raises(ValueError, match=r"ranks_per_node.*got 0"):
         pc.two_level(MILLI, MILLI, 0)
@@ -328,7 +328,7 @@ def test_invalid_links_world_sizes_and_codec_speeds_raise_descriptive_errors():
         pc.plan(RING, {"w": (3,)}, world=0, link=MILLI)
     with pytest.raises(ValueError, match="unknown codec 'int88'"):
         pc.plan(RING, {"w": (3,)}, world=2, link=MILLI, codec_speed={"int88": 1.0})
-    with pytest.raises(ValueError, match=r"int8.*numbers encoded per second"):
+    with pytest.raises(ValueError, match=r"int8.*elements encoded per second"):
         pc.plan(RING, {"w": (3,)}, world=2, link=MILLI, codec_speed={"int8": 0})
     with pytest.raises(ValueError, match="pass link=Link"):
         pc.simulate(RING, [torch.ones(1)] * 2, codec_speed={"int8": 1.0})
@@ -401,7 +401,7 @@ def test_the_command_ranks_pipelines_and_warns_of_latency_and_excess_bytes(tmp_p
     done = run(*options, "--world", "8", "--latency", "0s", "--pipelines", wide, "--pipelines", "dense")
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert rows[wide]["warnings"] == [
-        "sends 2 times the bytes of a dense ring; by all-gather 16 bits a number pay below 4 ranks only"
+        "sends 2 times the bytes of a dense ring; an all-gather of 16 bits per element saves traffic only below 4 ranks"
     ]
     assert rows["dense"]["warnings"] == []
     assert "Ratio to" in done.output
@@ -448,7 +448,7 @@ def test_stage_times_in_the_json_add_up_to_the_time_per_step(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--params", "2X"), "expected how many there are"),
+        (("--params", "2X"), "expected a positive number of parameters"),
         (("--params", "2M", "--pipelines", "foo(3)"), "'foo' is not a public name"),
         (("--params", "2M", "--pipelines", "bucketize()"), "expected a pipeline, got"),
         (("--params", "2M", "--pipelines", "hierarchical"), "ranks-per-node"),
@@ -464,7 +464,7 @@ def test_the_command_reports_invalid_options(arguments, message):
 @pytest.mark.parametrize(
     ("bandwidth", "latency", "compute", "advice"),
     [
-        ("20mbit", "40ms", "50ms", "soonest at the same loss: pc.attach('sparse_rounds', model, optimizer)"),
+        ("20mbit", "40ms", "50ms", "fastest to reach the same loss: pc.attach('sparse_rounds', model, optimizer)"),
         ("10gbit", "50us", "50ms", "use DDP as it is"),
         ("1mbit", "200ms", "50ms", "train on one machine"),
         ("20mbit", "20ms", "soon", "expected seconds, or text such as"),
@@ -479,7 +479,7 @@ def test_the_commands_recommendation_depends_on_the_link_speed(bandwidth, latenc
 def test_plan_lists_faster_pipelines_whose_convergence_is_unknown():
     link = ("--bandwidth", "100mbit", "--compute", "140ms")
     done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.sparse_loco(10)")
-    assert "steps that they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
+    assert "how many steps they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
 
 
 def test_steps_to_loss_is_none_for_unmeasured_pipelines():

@@ -69,4 +69,4 @@ def test_convergence_advice_is_omitted_outside_the_benchmarked_model_and_world_s
     output = invoke(plan, "--params", params, "--world", world, "--compute", "1ms", "--pipelines", "bf16").output
     assert "ranked by step time alone" in output
     assert "state plus peak" in output
-    assert not [advice for advice in ("Time to loss", "one rank alone", "soonest") if advice in output]
+    assert not [advice for advice in ("Time to loss", "one rank alone", "fastest to reach") if advice in output]

@@ -176,6 +176,6 @@ class MinimalStore(dist.Store):
 def test_rendezvous_works_with_a_hash_store_and_a_minimal_custom_store(kind):
     store = dist.HashStore() if kind == "HashStore" else MinimalStore()
     first, second = (Rendezvous(dist.PrefixStore("group", store), rank, "ab", 0.0, lambda: False) for rank in (0, 1))
-    with pytest.raises(RuntimeError, match="a did not come"):
+    with pytest.raises(RuntimeError, match="a did not join the rendezvous"):
         second.gather("topic", "two")
     assert first.gather("topic", [1]) == [[1], "two"]

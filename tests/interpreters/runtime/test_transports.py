@@ -234,7 +234,7 @@ def test_a_first_all_reduce_fails_when_one_peer_has_closed(rank, n):
         if rank == 0:
             transport.close()
         elif rank == 1:  # rank 2 stays connected
-            with pytest.raises(RuntimeError, match=r"did not come|closed"):
+            with pytest.raises(RuntimeError, match=r"no rank has set the key|did not join the rendezvous|closed"):
                 wait(transport.all_reduce(torch.ones(3)))
         dist.barrier()
 

@@ -208,7 +208,7 @@ def test_a_grad_scaler_passed_as_loss_scale_supplies_its_current_scale(enabled):
 def test_a_grad_scaler_in_a_fullgraph_compile_raises():
     clip, scaler = pc.clip_by_value(2.0), torch.amp.GradScaler("cpu", init_scale=8.0)
     call = torch.compile(lambda x: clip(x, loss_scale=scaler), backend="eager", fullgraph=True)
-    with pytest.raises(pc.PipelineError, match="a graph cannot read a GradScaler"):
+    with pytest.raises(pc.PipelineError, match="a compiled graph cannot read a GradScaler"):
         call(torch.tensor([24.0]))
 
 

@@ -188,7 +188,7 @@ def test_ranks_with_mismatched_step_counts_raise(rank: int, n: int):
     assert failure is None, failure
     assert state["step"] == 3
     ahead = {**state, "step": 5 if rank == 0 else 8}  # both are steps at which something is sent
-    with pytest.raises(pc.TreeMismatchError, match="ranks brought different steps"):
+    with pytest.raises(pc.TreeMismatchError, match="ranks called with different steps"):
         pc.sync_params(pipeline, model, ahead)
 
 

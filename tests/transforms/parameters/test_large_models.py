@@ -66,7 +66,7 @@ def test_unfreezing_a_parameter_without_state_raises_at_the_next_step(rank, n):
     model.bias.requires_grad_(False)
     state = pc.sync_params(pipeline, model, pipeline.init(model))
     model.bias.requires_grad_(True)
-    with pytest.raises(pc.PipelineError, match="has none for 'bias'"):
+    with pytest.raises(pc.PipelineError, match="has no initial value for parameter 'bias'"):
         pc.sync_params(pipeline, model, state)
 
 

@@ -305,7 +305,7 @@ def test_different_initial_weights_raise_at_the_first_outer_step():
     states = [pipeline.init(each) for each in inits]
     once = pc.simulate(pipeline, inits, states)
     with pytest.raises(
-        pc.TreeMismatchError, match="the replicas differ: 'b' has other values on rank 2 than on rank 0"
+        pc.TreeMismatchError, match="the replicas differ: 'b' has different values on rank 2 than on rank 0"
     ):
         pc.simulate(pipeline, once.trees, once.states)
 
@@ -324,7 +324,7 @@ def test_warm_up_before_diloco_supports_rank_weights_and_rejects_a_missing_leaf(
     sync = pc.piecewise({0: pc.ring_reduce(), 2: pc.chain(pc.diloco(1), inside)})
     tree = {"a": torch.ones(1), "b": torch.ones(1)}
     once = pc.simulate(sync, [tree] * 2, [sync.init(tree)] * 2, weights=[1, 3])
-    with pytest.raises(pc.PipelineError, match="'b' is not among them"):
+    with pytest.raises(pc.PipelineError, match="'b', which is missing from this step's input"):
         pc.simulate(sync, [{"a": torch.ones(1)}] * 2, once.states)
     states = pc.simulate(sync, [tree] * 2, once.states, weights=[1, 3]).states
     run = pc.simulate(sync, [{**tree, "a": torch.tensor([2.0])}] * 2, states, weights=[1, 3])
@@ -349,7 +349,7 @@ def test_switching_to_diloco_while_ranks_have_different_weights_raises(before: p
 def test_replica_mismatch_error_on_a_mesh_names_the_differing_rank():
     pipeline = pc.diloco(1)(pc.chain(pc.ring_reduce(axis="local"), pc.ring_reduce(axis="node")))
     inits = [start(), {**start(), "b": start()["b"] + 1}, start(), start(), start(), start()]
-    with pytest.raises(pc.TreeMismatchError, match="'b' has other values on rank 1 than on rank 0 \\(1 of 6 ranks"):
+    with pytest.raises(pc.TreeMismatchError, match="'b' has different values on rank 1 than on rank 0 \\(1 of 6 ranks"):
         pc.simulate(pipeline, inits, [pipeline.init(each) for each in inits], axes={"node": 2, "local": 3})
 
 
@@ -391,7 +391,7 @@ def test_gradient_only_apis_reject_parameter_pipelines(transform, call, says):
         (lambda: pc.post_local_sgd(-1, every=2), "dense"),
         (lambda: pc.streaming_diloco(2, fragments=3), "at most every=2, got 3"),
         (lambda: pc.streaming_diloco(2, delay=2), "less than every=2 steps, got 2"),
-        (lambda: pc.streaming_diloco(2, alpha=1), "from 0 to below 1, got 1"),
+        (lambda: pc.streaming_diloco(2, alpha=1), r"in \[0, 1\), got 1"),
         (lambda: pc.nesterov(0), "positive"),
         (lambda: pc.nesterov(1, momentum=1), "below 1, got 1"),
     ],
@@ -403,7 +403,7 @@ def test_invalid_local_sgd_and_diloco_options_raise(make, says):
 
 def test_parameter_shape_that_differs_from_the_state_raises():
     pipeline = pc.chain(pc.diloco(1), pc.ring_reduce())
-    with pytest.raises(pc.PipelineError, match=r"\(3,\) .* as diloco.anchor of leaf 'b', which needs \(4,\)"):
+    with pytest.raises(pc.PipelineError, match=r"\(3,\) .* in diloco.anchor for leaf 'b', but expected \(4,\)"):
         pc.simulate(pipeline, [{"b": torch.ones(4)}] * 2, [pipeline.init({"b": torch.ones(3)})] * 2)
 
 
