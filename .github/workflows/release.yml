@@ -1,0 +1,54 @@
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make dist
+      - name: Check that the tag names the version
+        run: ls "dist/ptcollect-${GITHUB_REF_NAME#v}.tar.gz"
+      - name: Check that the installed wheel loads its kernels
+        run: |
+          python -m pip install dist/*.whl
+          python -I -c "from ptcollect.kernels import library; assert library.is_available(), library.describe_kernels()"
+      - name: Keep only one runner's sdist
+        if: runner.arch != 'X64'
+        run: rm dist/*.tar.gz
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-${{ runner.arch }}
+          path: dist
+          if-no-files-found: error
+
+  publish:
+    needs: build
+    runs-on: ubuntu-latest
+    environment: pypi
+    permissions:
+      actions: read
+      id-token: write # for trusted publishing
+    steps:
+      # GitHub creates a missing environment without protection, and would then publish without approval.
+      - name: Check that the environment requires approval
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh api "repos/$GITHUB_REPOSITORY/environments/pypi" --jq '.protection_rules[].type' | grep -x required_reviewers
+      - uses: actions/download-artifact@v4
+        with:
+          path: dist
+          merge-multiple: true
+      - uses: pypa/gh-action-pypi-publish@release/v1
