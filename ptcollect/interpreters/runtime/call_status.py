@@ -14,6 +14,8 @@ class CallStatus:
 
     number: int = 0
     """How many calls have begun."""
+    caller: str = ""
+    """The adapter or function that made the call, for error messages."""
     meter: Meter | None = None
     is_vote: bool = False
     """Whether the call is a vote, which fails if the previous call has failed."""
