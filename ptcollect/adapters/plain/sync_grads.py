@@ -87,7 +87,7 @@ def sync_grads(
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
     state = reduce_gradients(pipeline, params, state, {**options, "probe": probe, "origin": ("sync_grads", pipeline)})
-    drift.report(probe)
+    drift.report(probe, params)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
     if pipeline.communicates:
         watch_frozen_gradients(layout.parameters)
