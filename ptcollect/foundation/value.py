@@ -85,6 +85,8 @@ class Named(Value):
         Raises:
             ValueError: there is none of that name; the message lists those that exist.
         """
+        if isinstance(name, str) and name not in cls.known and name.lower() in cls.known:
+            name = name.lower()
         if name not in cls.known:
             known = ", ".join(map(repr, cls.known))
             kind = cls.__name__.lower()

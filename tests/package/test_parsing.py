@@ -136,3 +136,12 @@ def test_every_classvar_annotation_has_a_type_argument():
     """
     sources = Path(pc.__file__).parent.rglob("*.py")
     assert not [path.name for path in sources if re.search(r": ClassVar(?!\[)", path.read_text(encoding="utf-8"))]
+
+
+@pytest.mark.parametrize("name", ["SQRT8", "Bf16", "DiLoCo", "Low_Rank", " DENSE\n"])
+def test_short_names_are_case_insensitive(name):
+    assert pc.parse(name) == pc.parse(name.lower())
+
+
+def test_codec_names_are_case_insensitive():
+    assert pc.compress("BF16") == pc.compress(pc.codecs.bf16())
