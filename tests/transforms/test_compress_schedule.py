@@ -1,6 +1,7 @@
 """Test `compress(schedule)`: each step matches its fixed codec, and unsupported uses suggest `piecewise`."""
 
 import pickle
+import warnings
 
 import pytest
 import torch
@@ -167,3 +168,13 @@ def test_a_schedule_may_be_undefined_at_steps_that_a_custom_transform_does_not_p
 
     run = pc.simulate(pc.chain(Restart(), SCHEDULED, MEAN), draw(0), [{"step": 100}] * 4)
     assert_close(run.trees[0]["b"], stack(draw(0))["b"].mean(0), rtol=0, atol=2e-3)
+
+
+@on_ranks(2)
+def test_a_schedule_may_give_each_rank_its_own_seed(rank, n):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # seed= is deprecated
+        codec = pc.codecs.int8(stochastic=True, seed=1 + rank)
+    pipeline, grad = pc.chain(pc.compress(lambda step: codec), MEAN), torch.linspace(0, 1, 9)
+    mean, _ = pipeline.update(grad * (1 + rank), pipeline.init(grad))
+    assert_close(mean, 1.5 * grad, rtol=0, atol=0.04)
