@@ -10,20 +10,16 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from benchmarks.harness.hooks import RIVALS, read_results
-from benchmarks.pages.names import LINK_TITLES, name_contender
-from benchmarks.sync.link_speed import CONTENDERS, LINKS
+from benchmarks.pages.names import HEADLINE_CONTENDERS, LINK_TITLES, name_contender
+from benchmarks.sync.link_speed import LINKS
 
 STYLE: dict[Any, Any] = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
 LINES = {
     "ddp": ("#212121", "o"),
     "fp16": ("#616161", "s"),
-    "powersgd": ("#9e9e9e", "^"),
     "stock_bf16": ("#8d6e63", "D"),
-    "dense": ("#56b4e9", "o"),
     "sqrt8": ("#3f51b5", "s"),
     "sqrt4": ("#cc3399", "v"),
-    "int4": ("#009e73", "D"),
-    "low_rank": ("#e69f00", "^"),
 }
 """Color and marker by contender."""
 SPACING = 0.03
@@ -36,12 +32,12 @@ def draw_step_times(path: Path) -> None:
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(8.5, 4), layout="constrained")
         axes = figure.subplots()
-        for index, hook in enumerate(CONTENDERS):
+        for index, hook in enumerate(HEADLINE_CONTENDERS):
             samples = [results[link]["seconds"][hook] for link in LINKS]
             seconds = [median(each) for each in samples]
             ranges = [(median(each) - min(each), max(each) - median(each)) for each in samples]
             (color, marker), dashes = LINES[hook], "--" if hook in RIVALS else "-"
-            places = [place + SPACING * (index - len(CONTENDERS) // 2) for place in range(len(titles))]
+            places = [place + SPACING * (index - len(HEADLINE_CONTENDERS) // 2) for place in range(len(titles))]
             label = name_contender(hook).strip("`")
             axes.plot(places[0], seconds[0], color=color, marker=marker)  # loopback is measured in a run of its own
             axes.plot(places[1:], seconds[1:], dashes, color=color, marker=marker, label=label)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from benchmarks.harness.hooks import RIVALS
 
+HEADLINE_CONTENDERS = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp")
+"""The contenders in the README's table and chart."""
 LINK_TITLES = {
     "loopback": "One host",
     "2500mbit": "2.5 Gbit/s",

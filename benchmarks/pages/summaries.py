@@ -13,7 +13,7 @@ from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence import finetune_smol, further_steps
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
-from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
+from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import IN_RESULTS, ON_MAIN_PAGE, SITE_CONTENDERS, list_source_rows
 from benchmarks.pages.tables import format_shards, format_table
@@ -140,7 +140,7 @@ def format_goodput() -> str:
 
 def format_headlines() -> str:
     """Return the README's table: the step times of five contenders, with their loss and memory."""
-    hooks, rows = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp"), []
+    hooks, rows = HEADLINE_CONTENDERS, []
     for link, title in (("200mbit", "at 200 Mbit/s"), ("500mbit", "at 500 Mbit/s"), ("loopback", "on one host")):
         samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
         cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
