@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable
 
 from ptcollect.foundation.torch_internals import at_end_of_backward
+from ptcollect.foundation.tracebacks import drop_internal_frames
 
 _serial_numbers = itertools.count()
 _thread = threading.local()
@@ -44,5 +45,9 @@ class _Queue:
 
     def run(self) -> None:
         functions, self.functions, self.has_run = self.functions, {}, True
-        for number in sorted(functions):
-            functions[number]()
+        try:
+            for number in sorted(functions):
+                functions[number]()
+        except Exception as error:
+            drop_internal_frames(error)
+            raise

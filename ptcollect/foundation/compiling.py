@@ -11,6 +11,8 @@ from typing import Any, ParamSpec, TypeVar
 
 import torch
 
+from ptcollect.foundation.tracebacks import drop_internal_frames
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -25,7 +27,7 @@ def eager(function: Callable[P, R]) -> Callable[P, R]:
     """Keep the compiler out of `function` and all that it calls.
 
     `torch.compiler.disable` does that too, but takes a second to import the compiler. This decorator calls it only
-    if the compiler is already imported.
+    if the compiler is already imported. It also shortens the tracebacks of errors about the user's input.
     """
     return _forbid_inlining(_wrap(function, None))
 
@@ -62,13 +64,17 @@ def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         is_compiling = torch.compiler.is_dynamo_compiling()
-        if not is_compiling and "torch._dynamo" not in sys.modules:  # the compiler would wrap every entry of that dict
-            return function(*args, **kwargs)
         if is_compiling and recorder and recorder[0]():
             return recorder[1](*args, **kwargs)
-        if not disabled:
+        if not disabled and (is_compiling or "torch._dynamo" in sys.modules):  # the compiler must not trace that dict
             wrapper = torch.compiler.disable(function, **_DISABLE_OPTIONS)  # type: ignore[no-untyped-call]
             disabled.append(wrapper)  # in one statement, torch 2.6 would warn that it cannot trace `append`
-        return disabled[0](*args, **kwargs)
+        if is_compiling:  # the compiler cannot resume after a graph break within `try`
+            return disabled[0](*args, **kwargs)
+        try:
+            return (disabled[0] if disabled else function)(*args, **kwargs)
+        except Exception as error:
+            drop_internal_frames(error)
+            raise
 
     return call

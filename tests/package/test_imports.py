@@ -11,7 +11,9 @@ from pathlib import Path
 import ptcollect as pc
 
 ROOT = Path(pc.__file__).parent
-FOUNDATION = "value options sizes heap compiling torch_internals profiling plotting leaves state deprecated pending"
+FOUNDATION = (
+    "value options sizes heap tracebacks compiling torch_internals profiling plotting leaves state deprecated pending"
+)
 LAYERS = (
     "errors",
     *(f"foundation.{name}" for name in FOUNDATION.split()),

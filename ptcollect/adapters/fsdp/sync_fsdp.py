@@ -20,9 +20,11 @@ from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.options import LossScale, Options
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.stages.pipeline import Pipeline
 
 
+@shorten_tracebacks
 def sync_fsdp(
     pipeline: Pipeline | str,
     model: torch.nn.Module,

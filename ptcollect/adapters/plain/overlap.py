@@ -15,9 +15,11 @@ from ptcollect.foundation.leaves.buffers import select_buffers, select_replicate
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.options import Group, LossScale, Options
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.stages.pipeline import Pipeline
 
 
+@shorten_tracebacks
 def overlap(
     pipeline: Pipeline | str,
     module_or_params: Parameters,

@@ -14,6 +14,7 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.foundation.value import read_boolean, refuse_text, whole_number
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
 from ptcollect.interpreters.planning.link import Link, refuse_rate
@@ -88,6 +89,7 @@ class Plan:
         return self._estimate_peak() if self._estimate_peak else None
 
 
+@shorten_tracebacks
 def plan(
     pipeline: Pipeline | str,
     params: Any,

@@ -1,0 +1,68 @@
+"""Removes ptcollect's internal frames from the tracebacks of errors about a user's input."""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Callable
+from types import TracebackType
+from typing import ParamSpec, TypeVar
+
+from ptcollect.errors import PtcollectError
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_PACKAGE = "ptcollect."
+_WRAPPERS = ("concurrent.futures.", "contextlib", "torch._dynamo.eval_frame", "torch.utils._contextlib")
+
+
+def shorten_tracebacks(function: Callable[P, R]) -> Callable[P, R]:
+    """Apply `drop_internal_frames` to the errors of `function`. The decorator `eager` already does that."""
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return function(*args, **kwargs)
+        except Exception as error:
+            drop_internal_frames(error)
+            raise
+
+    return call
+
+
+def drop_internal_frames(error: BaseException) -> None:
+    """Remove ptcollect's frames between the one that has caught `error` and the one that raised it.
+
+    The user's frames stay. So do all frames of an error that ptcollect did not raise on purpose.
+    """
+    if not _is_deliberate(error) or len(entries := _list_entries(error)) < 3:
+        return
+    first, *middle, last = entries
+    for entry in reversed(middle):
+        if not _get_module(entry).startswith((_PACKAGE, *_WRAPPERS)):
+            last = TracebackType(last, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+    first.tb_next = last  # in place, because a bare `raise` ignores a new `__traceback__` on Python 3.10
+
+
+def _is_deliberate(error: BaseException) -> bool:
+    """Return whether `error`, and its cause if it has one, come from a ``raise`` statement that reports a mistake."""
+    if not isinstance(error, (PtcollectError, TypeError, ValueError)) or error.__traceback__ is None:
+        return False
+    origin = _list_entries(error)[-1]
+    is_raise = dis.opname[origin.tb_frame.f_code.co_code[origin.tb_lasti]] == "RAISE_VARARGS"
+    if not (is_raise and _get_module(origin).startswith(_PACKAGE)):
+        return False
+    return error.__cause__ is None or _is_deliberate(error.__cause__)
+
+
+def _list_entries(error: BaseException) -> list[TracebackType]:
+    entries, entry = [], error.__traceback__
+    while entry is not None:
+        entries.append(entry)
+        entry = entry.tb_next
+    return entries
+
+
+def _get_module(entry: TracebackType) -> str:
+    return str(entry.tb_frame.f_globals.get("__name__"))
