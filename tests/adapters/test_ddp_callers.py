@@ -234,7 +234,7 @@ def test_waiting_on_a_future_queued_behind_another_module_raises(rank, n):
     for ddp, each in zip(ddps, (hook, wrap(hook, "wait")), strict=True):
         ddp.register_comm_hook(None, each)
         backward_in_turns([ddp], rank)
-    with pytest.raises(pc.PipelineError, match="another module's pipeline call .* is waiting for backward"):
+    with pytest.raises(pc.PipelineError, match=r"another module's pipeline call .* is waiting for backward"):
         backward_in_turns(ddps, rank)
 
 

@@ -255,8 +255,10 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         [facts(0), facts(1, chosen="", interfaces={"docker0": "172.17.0.1", "eth0": "10.0.0.2", "ib0": "10.1.0.2"})],
         "failed",
         "127.0.1.1",
-        "export GLOO_SOCKET_IFNAME=eth0 on that host (if other hosts cannot reach that interface, "
-        "try one of ib0, docker0)",
+        (
+            "export GLOO_SOCKET_IFNAME=eth0 on that host (if other hosts cannot reach that interface, "
+            "try one of ib0, docker0)"
+        ),
     ),
     "loopback across hosts": (
         agreement.interfaces,

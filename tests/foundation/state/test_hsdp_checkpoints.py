@@ -181,7 +181,7 @@ def test_residuals_of_column_shards_are_refused_on_another_number_of_shards(rank
         )
         handles.append(pc.attach(LOSSY, model))
         model(torch.randn(2, 8)).sum().backward()
-    with pytest.raises(pc.PipelineError, match="number of shards unchanged .* along a dim other than 0"):
+    with pytest.raises(pc.PipelineError, match=r"number of shards unchanged .* along a dim other than 0"):
         transfer(*handles, "file", tmp_path)
 
 
