@@ -47,6 +47,12 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["STANDIN_LOG"] = str(config._tmp_path_factory.mktemp("standins") / "findings")
 
 
+@pytest.hookimpl(optionalhook=True, wrapper=True)
+def pytest_xdist_auto_num_workers() -> Iterator[None]:
+    """Add a worker for the tests that mostly wait, which would otherwise leave a core idle."""
+    return (yield) + 1
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> scheduling.Scheduler | None:
     return scheduling.Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
