@@ -81,5 +81,8 @@ def _find_codec(name: str, pipeline: Pipeline) -> Codec | None:
         raise ValueError(f"{name}: cannot run under --wrapper fsdp; try --wrapper hsdp. {error}") from error
     codecs = list_codecs(pipeline)
     if needs_nodes(pipeline) or len(codecs) > 1 or len(list(pipeline.reducers())) > 1:
-        raise ValueError(f"{name}: --wrapper fsdp models only one reducer and at most one codec, without mesh dims")
+        raise ValueError(
+            f"{name}: --wrapper fsdp models only one reducer and at most one codec, without mesh dims (axis=); pass "
+            'a pipeline such as "sqrt8"'
+        )
     return codecs[0] if codecs and not is_plain_mean(pipeline) else None

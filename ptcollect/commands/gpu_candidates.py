@@ -143,7 +143,10 @@ class _Job:
         """Predict the cost of `pipeline` on the ranks and tensors that `attach` would run it on."""
         on_weights, has_mesh = runs_on_weights(pipeline), candidates.needs_nodes(pipeline)
         if self.is_hsdp and has_mesh:
-            raise ValueError(f"{name}: expected a pipeline without mesh dims, since HSDP runs it between the nodes")
+            raise ValueError(
+                f'{name}: expected a pipeline without mesh dims, such as "sqrt8": --wrapper hsdp already runs it '
+                'between the nodes, so remove axis= from its reducers, and stages such as shard("local")'
+            )
         node_size = self.world.link.node_size
         has_twins = on_weights and not has_mesh and 1 < node_size < self.world.size
         group = self.world.select_one_per_node() if self.is_hsdp or has_twins else self.world

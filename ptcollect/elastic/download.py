@@ -59,7 +59,10 @@ def fill_snapshot(
             connection.request("GET", f"{urlsplit(address).path}/{start}/{stop}")
             with connection.getresponse() as response:
                 if response.status != HTTPStatus.OK:
-                    raise OSError(f"HTTP status {response.status}")
+                    raise OSError(
+                        f"the worker that serves the state answered with HTTP status {response.status}; it may have "
+                        "moved on to the next round. If this repeats, check that worker's log"
+                    )
                 for chunk in snapshot.view_range(start, stop):
                     filled = 0
                     while filled < len(chunk):

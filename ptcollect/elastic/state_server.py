@@ -176,7 +176,10 @@ def download_payload(
                 fill_snapshot(snapshot, ranges, connection, timeout, report)
                 return payload
             if response.status != HTTPStatus.FOUND:
-                raise OSError(f"HTTP status {response.status} ({response.reason})")
+                raise OSError(
+                    f"HTTP status {response.status} ({response.reason}) from the worker that serves the state; if "
+                    "this repeats, check that worker's log, and that all workers use the same token"
+                )
     except (OSError, HTTPException, RuntimeError, EOFError, UnpicklingError, ValueError) as error:
         raise OSError(f"cannot download the state from {urlsplit(address).netloc}: {error}") from None
     return download_payload(response.headers["Location"], rounds, 0, timeout, report)

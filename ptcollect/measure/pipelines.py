@@ -172,7 +172,10 @@ def _check_first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tens
         result = contender.run(tree)
     got = torch.cat([result[path].reshape(-1) for path in tree])
     if not bool(torch.isfinite(got).all()):
-        raise ValueError("the result of the first call is not finite")
+        raise ValueError(
+            "the pipeline's result on the benchmark's gradients is not finite (NaN or Inf), so it was not timed; "
+            "check its stages and options for an overflow"
+        )
     contender.off = float((got - mean).norm() / mean.norm())
 
 

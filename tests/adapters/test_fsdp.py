@@ -540,7 +540,7 @@ def test_errors_of_other_adapters_on_fsdp_models_suggest_sync_fsdp(monkeypatch: 
             older(torch.ones(1, 2)).sum().backward()
         with pytest.raises(TypeError, match="the older FullyShardedDataParallel is not supported"):
             pc.sync_fsdp(RING, older, dist.group.WORLD)
-        with pytest.raises(pc.PipelineError, match=r"'weight' is a DTensor; .*sync_fsdp"):
+        with pytest.raises(pc.PipelineError, match=r"'weight' is a DTensor, .*sync_fsdp"):
             pc.overlap(RING, fully_shard(nn.Linear(2, 2)))
     finally:
         dist.destroy_process_group()

@@ -87,7 +87,7 @@ def test_clipping_thresholds_are_unaffected_by_fsdp_gradient_predivision(rank, n
         assert_close(run_backward(model), [clip(rows, n / divisor)])
 
     model = shard(build_mesh(n, 1))
-    with pytest.raises(pc.PipelineError, match="has one shard, so FSDP averages it without the stages before"):
+    with pytest.raises(pc.PipelineError, match=r"has one shard .*, so FSDP averages it without the stages before"):
         pc.attach(CLIPPED, model, group="shards")
     pc.attach(pc.chain(RING, pc.clip_by_value(AFTER)), model, group="shards")
     assert_close(run_backward(model), [rows.mean(0).clamp(-AFTER, AFTER)])

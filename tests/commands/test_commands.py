@@ -552,7 +552,9 @@ def test_bench_prints_a_plan_command_that_runs(measured: tuple[Any, dict[str, An
 def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):
     process, report = measured
     failed = report["pipelines"][-1]
-    assert failed["failed"] == "rank 0: ValueError: the result of the first call is not finite"
+    assert failed["failed"].startswith(
+        "rank 0: ValueError: the pipeline's result on the benchmark's gradients is not finite"
+    )
     assert (failed["seconds"], failed["fraction"]) == (None, None)
     assert process.returncode == 1
     assert re.search(r"chain\(scale\(1e39\), ring_reduce\(\)\) +FAILED", process.stdout)

@@ -201,7 +201,7 @@ def test_calling_a_transform_with_options_names_the_missing_reducer(stage):
     for grad in (torch.ones(2), None):
         with pytest.raises(pc.PipelineError, match="has no reducer"):
             stage({"w": grad}, missing="zeros")
-    with pytest.raises(TypeError, match="pass missing= when you call"):
+    with pytest.raises(TypeError, match="pass missing= to the transform"):
         stage(pc.average(), missing="zeros")
     with pytest.raises(TypeError, match="without a reducer"):
         stage.init({"w": torch.ones(2)})

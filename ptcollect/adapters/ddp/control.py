@@ -63,7 +63,10 @@ def find_redundant_ddps(layout: ModelLayout, ranks: frozenset[int]) -> list[Dist
             (name for name, p in ddp.named_parameters() if p.requires_grad and id(p) not in parameter_ids), None
         )
         if outside is not None:
-            raise PipelineError(f"attach: the DDP around this model also averages {outside!r}; pass the DDP module")
+            raise PipelineError(
+                f"attach: the DDP around this model also averages {outside!r}, which is outside the module that was "
+                "passed; pass the DDP module to attach"
+            )
     return ddps
 
 

@@ -44,7 +44,10 @@ def check_options_in_place(caller: str, options: RunOptions) -> None:
     """
     refuse_unknown_options(options)
     if options.get("differentiable") is True or active_ranks.get():
-        raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")
+        raise PipelineError(
+            f"{caller} works in place, so it cannot be differentiated or batched; for derivatives or pc.vmap, use "
+            "pipeline.update(tree, state)"
+        )
 
 
 def name_parameters(module_or_params: Parameters) -> dict[str, Tensor]:

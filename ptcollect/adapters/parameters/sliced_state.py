@@ -45,8 +45,9 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
         state = map_entries(slices.mirror.join_state(state), slices.locate(params), lambda _, x: x.reshape(-1))
     elif slices.is_first:
         warn_caller(
-            f"this checkpoint holds only one slice of the state of {handle.pipeline.as_typed}, because this rank has "
-            "loaded only its slice or the last round has failed; save on all ranks, or after the next round",
+            f"this checkpoint holds only one slice of the state of {handle.pipeline.as_typed}, so it cannot resume "
+            "all ranks exactly. The ranks of a node divide the state, and this rank lacks the other parts after "
+            "loading a per-rank checkpoint or after a failed round; save on all ranks, or after the next round",
             RuntimeWarning,
         )
     state = {key: value for key, value in state.items() if key != "shard"}

@@ -240,7 +240,8 @@ class RoundGuard(Guard):
                 self.warn(
                     "loaded",
                     "weights were loaded without the handle's checkpoint, so the next round treats the change as "
-                    "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
+                    "training and overshoots the loaded weights; call handle.load_state_dict() after loading the "
+                    "model, or handle.reset()",
                 )
 
     def _note_access(self) -> None:

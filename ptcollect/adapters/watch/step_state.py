@@ -195,8 +195,8 @@ class StepState(StepListener):
         elif takes_memory and self._has_discarded:
             self._warn(
                 "memory",
-                "gradients have been discarded, so a second copy of the pipeline state is kept until each optimizer "
-                "step. The results are exact; to save that memory and the traffic, run the discarded backward passes "
+                "gradients have been discarded, so a second copy of the state is kept until each optimizer step. "
+                "The results are exact; to save that memory and the traffic, run the discarded backward passes "
                 "under no_sync()",
             )
         return keeps_current and not self._is_lost
@@ -300,9 +300,9 @@ class StepState(StepListener):
         if is_dtensor(param) and not self._mixing.was_replaced(param):  # other shards may show nothing
             self._warn(
                 "stop",
-                f"{_OTHER_VALUES}, but the pipeline state (such as residuals) was rolled back as if those were "
-                "unused. Assign the result with param.grad = value instead of writing it in place; then every "
-                "backward pass updates the state",
+                f"{_OTHER_VALUES}. Clearing .grad before optimizer.step() undoes that backward pass's update of the "
+                "pipeline state, so its error-feedback residual is lost. If the loop uses those gradients, set the "
+                "new ones with param.grad = value instead of in place",
             )
         else:
             self._stop_rolling_back(_OTHER_VALUES)

@@ -86,7 +86,10 @@ def strip_derivatives(tree: Any) -> Any:
     tensors, rebuild = split_tensors(tree)
     plain = [list_layers(tensor)[-1] for tensor in tensors]
     if any(map(is_batched, tensors)):
-        raise PipelineError("simulate does not take batched tensors; use torch.func.vmap(pc.vmap(pipeline))")
+        raise PipelineError(
+            "simulate does not take batched tensors from vmap; to simulate a batch of jobs, use "
+            "torch.func.vmap(pc.vmap(pipeline))"
+        )
     if any(map(may_have_derivative, tensors)):
         warn_of_cut("the trees")
     with suspend_transforms():

@@ -80,8 +80,8 @@ def refuse_slices(state: State | None) -> None:
     """Raise a PipelineError if `state` holds only slices, where a whole state is needed."""
     if isinstance(state, dict) and (count_saved_twins(state) or read_shard(state).endswith("(twins)")):
         raise PipelineError(
-            'expected a whole state, got the slices that one rank of a node keeps under attach(group="nodes"); call '
-            'handle.state_dict() on all ranks, and use its entry "pipeline"'
+            'expected a whole state, got only one rank\'s part of it, because attach(group="nodes") divides the '
+            'state among the ranks of a node; call handle.state_dict() on all ranks, and use its entry "pipeline"'
         )
 
 
@@ -211,9 +211,10 @@ def join_twin_checkpoints(parts: Sequence[State], shapes: Mapping[str, Sequence[
                 return torch.cat(pieces).view(shape)
             if not all(torch.equal(piece, first) for piece in pieces):
                 raise PipelineError(
-                    f"expected slices of leaf {keys[-1]!r} of shape {tuple(shape)}, got different tensors of shapes "
-                    f"{[tuple(piece.shape) for piece in pieces]}; pass the model that was saved, or convert the folder "
-                    "with torch's dcp_to_torch_save and pass the state in that file to handle.load_state_dict"
+                    f"the checkpoint does not match the model: leaf {keys[-1]!r} has shape {tuple(shape)}, but the "
+                    f"ranks saved different tensors of shapes {[tuple(piece.shape) for piece in pieces]}; pass the "
+                    "model that was saved. If this is that model, convert the folder with torch's dcp_to_torch_save "
+                    "and pass the state in that file to handle.load_state_dict"
                 )
             return first
 

@@ -90,8 +90,8 @@ def move_from_band(checkpoint: State) -> State:
     found = [band for band in bands if checkpoint.get(name_slot(band[0]))]
     if len(found) != 1:
         raise PipelineError(
-            f"the checkpoint holds the states of {groups} groups of ranks, such as pipeline stages, but the current "
-            f"job is not divided into {groups} groups; load it with as many groups as it was saved with"
+            f"the checkpoint holds the states of {groups} groups of ranks, such as pipeline-parallel stages, but the "
+            f"current job is not divided into {groups} groups; load it with as many groups as it was saved with"
         )
     (entries, header), slots = checkpoint[name_slot(found[0][0])], enumerate(found[0][1:])
     own = {name_slot(rank): checkpoint[name_slot(slot)] for rank, slot in slots if name_slot(slot) in checkpoint}

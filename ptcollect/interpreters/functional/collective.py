@@ -153,7 +153,7 @@ class TracedCall:
         except StopIteration as end:
             leaves, state = end.value
             return self._flatten(pipeline, leaves, key_stage_states(pipeline.state_names, state))
-        raise AssertionError("a batched pipeline posts no request")
+        raise AssertionError("internal error: a pipeline tried to send a message under pc.vmap; please report this")
 
     def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
         stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])

@@ -56,7 +56,7 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
         next(drive(_TracedSteps(pipeline, options, read_step(state)).run(tree, state), _refuse_request))
     except StopIteration as end:
         return cast("tuple[Any, State]", end.value)
-    raise AssertionError("a traced call posts no request")
+    raise AssertionError("internal error: a pipeline tried to send a message while torch traced it; please report this")
 
 
 def _refuse_request(request: Request[Any], task: Task) -> NoReturn:

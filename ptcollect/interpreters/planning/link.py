@@ -253,7 +253,10 @@ def two_level(inside: Link, between: Link, ranks_per_node: int, *, shared_uplink
     given: dict[str, Any] = {"inside": inside, "between": between}
     for name, link in given.items():
         if not isinstance(link, Link) or isinstance(link, TwoLevel) or not link.alike:
-            raise ValueError(f"two_level({name}): expected a Link with one bandwidth and latency, got {link!r}")
+            raise ValueError(
+                f'two_level({name}): expected a Link with one bandwidth and latency, such as Link("25gbit"), and not '
+                f"matrices or another two_level; got {link!r}"
+            )
     return TwoLevel(inside=inside, between=between, ranks_per_node=ranks_per_node, shared_uplink=shared_uplink)
 
 

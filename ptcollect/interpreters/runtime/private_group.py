@@ -145,7 +145,7 @@ class PrivateGroup:
         if self.ended() or self.is_dropped:
             raise RuntimeError("stopped connecting, because this process ends or its group was closed")
         if (note := self.notes.read(self._look)) is not None:
-            raise RuntimeError(f"{note.who} has given up: {note.why}")
+            raise RuntimeError(f"{note.who} has given up connecting: {note.why}")
 
     def has_device_transport(self, device: torch.device) -> bool:
         """Return whether tensors on `device` are sent without a copy to host memory."""

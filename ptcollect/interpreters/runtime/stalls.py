@@ -111,7 +111,7 @@ class StallWatcher:
     def _log_wait(self, seconds: float) -> None:
         if (awaited := self.meeting or self.awaited) is None or isinstance(awaited, FromBackward):
             return
-        what, members = str(awaited), awaited.members
+        what, members = str(awaited).replace("agreement,", "the consistency check,"), awaited.members
         del awaited  # it keeps the private group alive, which a failure must be able to close
         text = f"ptcollect: {self._name} has waited {seconds:.0f} s for {what}"
         if reason := self._find_missing(members):

@@ -258,8 +258,8 @@ def _convert_to_dicts(state: Any) -> State:
     item = next((leaf for leaf in leaves if not isinstance(leaf, (Tensor, int, float, bool))), None)
     if item is not None:
         raise PipelineError(
-            f"outer: the optimizer keeps a {type(item).__name__} in its state, which cannot be saved as data; expected "
-            "tensors and numbers"
+            f"outer: the optimizer keeps a {type(item).__name__} in its state, which cannot be saved in a "
+            "checkpoint; expected tensors and numbers"
         )
     return nest_entries(dict(zip(_list_key_paths(state), leaves, strict=True)))
 

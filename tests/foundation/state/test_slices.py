@@ -322,7 +322,7 @@ def test_read_checkpoint_joins_the_slices_that_release_0_5_consolidated(rank, n,
     with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(path) as archive:
         archive.extractall(folder)
         whole = torch.load(Path(folder, "whole.pt"), weights_only=True)["pipeline"]
-        with pytest.raises(pc.PipelineError, match=r"expected slices of leaf 'weight' of shape \(3, 91\)"):
+        with pytest.raises(pc.PipelineError, match=r"does not match the model: leaf 'weight' has shape \(3, 91\)"):
             pc.read_checkpoint(handle.pipeline, torch.nn.Linear(91, 3), Path(folder, name))
         with pytest.raises(TypeError, match="got 'nodes', which only attach takes"):
             pc.read_checkpoint(handle.pipeline, model, Path(folder, name), group="nodes")

@@ -65,7 +65,7 @@ def test_stall_warning_names_only_the_rank_that_has_not_arrived(rank, n, is_firs
         if rank == 2:
             hold_back()
         assert MEAN(torch.tensor([float(rank)])) == 1
-    what = "the first connection" if is_first else "agreement, round 1"
+    what = "the first connection" if is_first else "the consistency check, round 1"
     assert rank or any(f"s for {what}; {expected}" in text and "rank 0 has waited" in text for text in messages)
 
 

@@ -393,7 +393,7 @@ def test_gradient_only_apis_reject_parameter_pipelines(transform, call, says):
         (lambda: pc.streaming_diloco(2, delay=2), "less than every=2 steps, got 2"),
         (lambda: pc.streaming_diloco(2, alpha=1), r"in \[0, 1\), got 1"),
         (lambda: pc.nesterov(0), "positive"),
-        (lambda: pc.nesterov(1, momentum=1), "below 1, got 1"),
+        (lambda: pc.nesterov(1, momentum=1), r"in \[0, 1\), got 1"),
     ],
 )
 def test_invalid_local_sgd_and_diloco_options_raise(make, says):

@@ -77,7 +77,7 @@ def map_offered_file(address: bytes, size: int, *, as_snapshot: bool) -> mmap.mm
     process, descriptor, label = address.decode().split()
     path = Path(f"/proc/{process}/fd/{descriptor}")
     if not str(path.readlink()).startswith(f"/memfd:{label} "):
-        raise OSError(f"{path} is not the memory file {label}")
+        raise OSError(f"{path} is not the memory file {label} of the peer, which may run in another container")
     with path.open("r+b") as file:
         if as_snapshot:
             fcntl.flock(file, fcntl.LOCK_SH)
