@@ -24,7 +24,7 @@ MISTAKES = {
     "start": lambda size: MEAN.start({"weight": torch.ones(size)}).wait(),
     "type": lambda size: MEAN({"weight": "text"}),
     "simulate": lambda size: pc.simulate(MEAN, [{"weight": torch.ones(2)}, {"weight": torch.ones(3)}]),
-    "plan": lambda size: pc.plan(MEAN, {"weight": "text"}, 2, pc.Link("1Gbit/s", "1ms")),
+    "plan": lambda size: pc.plan(MEAN, {"w": ["weight"]}, world=2, link=pc.Link("1gbit")),
     "attach": lambda size: pc.attach(MEAN, torch.nn.Linear(size, 1)),
     "sync_grads": lambda size: pc.sync_grads(MEAN, torch.nn.Linear(size, 1)),
 }
