@@ -65,7 +65,7 @@ def test_copied_hook_raises_if_its_loss_scale_could_not_be_copied(rank, n):
     torch.save(ddp, io.BytesIO())
     twin, twin_hook = copy.deepcopy((ddp, hook))
     twin.register_comm_hook(None, twin_hook)
-    with pytest.raises(pc.PipelineError, match="loss_scale could not be copied"):
+    with pytest.raises(pc.PipelineError, match="loss_scale argument could not be copied"):
         twin(1.0).backward()
 
 

@@ -558,7 +558,7 @@ def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):
     assert (failed["seconds"], failed["fraction"]) == (None, None)
     assert process.returncode == 1
     assert re.search(r"chain\(scale\(1e39\), ring_reduce\(\)\) +FAILED", process.stdout)
-    assert "FAILED chain(scale(1e39), ring_reduce()): rank 0: ValueError: the result" in process.stdout
+    assert "FAILED chain(scale(1e39), ring_reduce()): rank 0: ValueError: the pipeline's" in process.stdout
 
 
 def test_bench_reports_the_numerical_error_of_each_pipeline(measured: tuple[Any, dict[str, Any]]):

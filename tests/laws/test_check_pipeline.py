@@ -68,7 +68,7 @@ def test_a_transform_with_rank_dependent_results_resumes_correctly_from_a_checkp
 def test_transform_declaring_no_consensus_passes_the_check_but_is_rejected_as_ddp_hook():
     check_pipeline(sync := pc.chain(pc.diloco(2), declared(), RING))
     assert not sync.consensus
-    with pytest.raises(pc.PipelineError, match="consensus"):
+    with pytest.raises(pc.PipelineError, match="DDP needs identical"):
         pc.as_ddp_hook(pc.chain(declared(), RING), torch.nn.Linear(1, 1))
 
 

@@ -39,6 +39,6 @@ class not_bytes(quarters):
 
 
 def test_codec_output_of_the_wrong_size_or_dtype_raises():
-    for codec, parts in ((too_long(), ["too_long()", "'a'", "promises"]), (not_bytes(), ["not_bytes()", "float32"])):
+    for codec, parts in ((too_long(), ["too_long()", "'a'", "declares"]), (not_bytes(), ["not_bytes()", "float32"])):
         with pytest.raises(pc.PipelineError, match=all_of(*parts)):
             pc.simulate(pc.chain(pc.compress(codec), pc.all_gather_avg()), [{"a": torch.ones(3)}] * 2)

@@ -242,7 +242,7 @@ def test_slices_load_only_on_the_local_rank_that_saved_them(rank, n):
         run.handle.load_state_dict(own)
         torch.testing.assert_close(read_whole_state(run), expected, rtol=0, atol=0)
     run.end()
-    with pytest.raises(pc.PipelineError, match="slices"):
+    with pytest.raises(pc.PipelineError, match="only one rank's part"):
         pc.sync_params(pipeline, run.module, state | {"step": 5}, group=group)
 
 

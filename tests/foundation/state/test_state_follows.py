@@ -200,7 +200,7 @@ def change_residual(function):
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        (change_residual(torch.Tensor.half), r"\(9, 9\) torch.float16 as error_feedback.residual .* torch.float32"),
+        (change_residual(torch.Tensor.half), r"\(9, 9\) torch.float16 in error_feedback.residual .* torch.float32"),
         (change_residual(torch.Tensor.double), r"torch.float64 in error_feedback.residual for leaf 'w'"),
         (change_residual(lambda e: e[0]), r"\(9,\) torch.float32 in error_feedback.residual for leaf 'w'"),
         (change_residual(lambda e: 3), r"has a number \(int\) in error_feedback.residual for leaf 'w'"),

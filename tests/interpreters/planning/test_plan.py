@@ -314,7 +314,7 @@ def test_invalid_links_world_sizes_and_codec_speeds_raise_descriptive_errors():
             pc.Link(1.0, wrong)
     with pytest.raises(ValueError, match=r'such as "1gbit", got .100GBps'):
         pc.Link("100GBps")  # bytes, not bits
-    with pytest.raises(ValueError, match=r"square matrix, got rows of \[2, 3\]"):
+    with pytest.raises(ValueError, match=r"square matrix, got rows of lengths \[2, 3\]"):
         pc.Link([[1, 1], [1, 1, 1]])
     with pytest.raises(ValueError, match="the matrix is for 2 ranks, but the world size is 3"):
         pc.plan(RING, {"w": (3,)}, world=3, link=pc.Link([[1, 1], [1, 1]]))
