@@ -2,6 +2,7 @@
 
 import pickle
 import warnings
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -178,3 +179,24 @@ def test_a_schedule_may_give_each_rank_its_own_seed(rank, n):
     pipeline, grad = pc.chain(pc.compress(lambda step: codec), MEAN), torch.linspace(0, 1, 9)
     mean, _ = pipeline.update(grad * (1 + rank), pipeline.init(grad))
     assert_close(mean, 1.5 * grad, rtol=0, atol=0.04)
+
+
+@dataclass(frozen=True)
+class Shifted(pc.Codec):
+    seed: int
+
+    def encode(self, x, key):
+        return (x + self.seed).view(torch.uint8)
+
+    def decode(self, data, numel, dtype):
+        return data.view(dtype) - self.seed
+
+    def wire_bytes(self, numel):
+        return 4 * numel
+
+
+@on_ranks(2)
+def test_the_seed_of_a_custom_codec_must_be_equal_on_all_ranks(rank, n):
+    pipeline, grad = pc.chain(pc.compress(lambda step: Shifted(rank)), MEAN), torch.ones(4)
+    with pytest.raises(pc.TreeMismatchError, match=r"seed=0.*seed=1"):
+        pipeline.update(grad, pipeline.init(grad))
