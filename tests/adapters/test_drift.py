@@ -179,5 +179,5 @@ def test_sync_grads_before_backward_warns_that_there_are_no_gradients(rank, n):
             compute_loss(model, step, rank).backward()
             optimizer.step()
     (text,) = texts
-    assert "found no gradient on any rank; call it after backward()" in text
-    assert "equal gradients" not in text
+    assert "None on all ranks when sync_grads ran, so it averaged nothing; call it after backward()" in text
+    assert text.startswith("ptcollect: after 8 steps with equal gradients"), "programs filter by these words"

@@ -209,8 +209,8 @@ def _carry_over_entries(before: Any, after: Any, leaves: Mapping[str, Any]) -> A
 
 def _misfit(what: str) -> PipelineError:
     return PipelineError(
-        f"the state does not match the pipeline or its input: it {what}; pass the unmodified state that this pipeline "
-        "returned for these parameters, or create a new one with pipeline.init(params)"
+        f"the state does not match the pipeline or its input: it {what}; use a state or checkpoint of this same "
+        "pipeline and model, or create a new state with pipeline.init(params)"
     )
 
 
