@@ -3,32 +3,12 @@
 from __future__ import annotations
 
 import dis
-import functools
-from collections.abc import Callable
 from types import TracebackType
-from typing import ParamSpec, TypeVar
 
 from ptcollect.errors import PtcollectError
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _PACKAGE = "ptcollect."
 _WRAPPERS = ("concurrent.futures.", "contextlib", "torch._dynamo.eval_frame", "torch.utils._contextlib")
-
-
-def shorten_tracebacks(function: Callable[P, R]) -> Callable[P, R]:
-    """Apply `drop_internal_frames` to the errors of `function`. The decorator `eager` already does that."""
-
-    @functools.wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        try:
-            return function(*args, **kwargs)
-        except Exception as error:
-            drop_internal_frames(error)
-            raise
-
-    return call
 
 
 def drop_internal_frames(error: BaseException) -> None:

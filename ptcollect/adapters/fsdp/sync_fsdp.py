@@ -18,13 +18,13 @@ from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import LossScale, Options
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.stages.pipeline import Pipeline
 
 
-@shorten_tracebacks
+@eager
 def sync_fsdp(
     pipeline: Pipeline | str,
     model: torch.nn.Module,

@@ -11,15 +11,15 @@ from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.options import Group, LossScale, Options
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.stages.pipeline import Pipeline
 
 
-@shorten_tracebacks
+@eager
 def overlap(
     pipeline: Pipeline | str,
     module_or_params: Parameters,

@@ -12,9 +12,9 @@ from typing import Any, Literal
 import torch
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.tracebacks import shorten_tracebacks
 from ptcollect.foundation.value import read_boolean, refuse_text, whole_number
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
 from ptcollect.interpreters.planning.link import Link, refuse_rate
@@ -89,7 +89,7 @@ class Plan:
         return self._estimate_peak() if self._estimate_peak else None
 
 
-@shorten_tracebacks
+@eager
 def plan(
     pipeline: Pipeline | str,
     params: Any,
