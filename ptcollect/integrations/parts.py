@@ -187,9 +187,9 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
             other, expected = first.setdefault(report.group, (path, step))
             if step != expected and not (may_differ and are_in_one_round(handle.pipeline, (step or 0, expected or 0))):
                 raise PipelineError(
-                    f"{path} was saved at step {step}, but {other} at step {expected}; resume from a checkpoint that "
-                    "all ranks completed, or delete all state files except the first rank's to resume from that rank's "
-                    "state"
+                    f"{path} was saved at step {step}, but {other} was saved at step {expected}; resume from a "
+                    "checkpoint that all ranks completed, or delete all state files except the first rank's to "
+                    "resume from that rank's state"
                 )
 
 
