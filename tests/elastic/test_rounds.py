@@ -290,7 +290,7 @@ class Flaky(Alone):
 
 
 @pytest.mark.parametrize(
-    ("script", "cause"), [("rqrdr", None), ("rdqqqq", "away"), ("rqddd", "gone"), ("rqf", "no connection")]
+    ("script", "cause"), [("rqrdr", None), ("rdqqqq", "away"), ("rqddd", "gone"), ("rqf", "could not connect")]
 )
 def test_repeated_failures_give_one_warning(caplog, script, cause):
     sync, events = pc.chain(pc.diloco(1), pc.all_to_all_avg()), []
