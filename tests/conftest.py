@@ -94,6 +94,13 @@ def _freeze_survivors() -> Iterator[None]:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _replace_ranks() -> Iterator[None]:
+    """Give each test module new ranks, because the order of a worker's modules differs between runs."""
+    yield
+    ranks.discard_all()
+
+
 def pytest_runtest_setup() -> None:
     torch.default_generator.manual_seed(0)  # independent of earlier tests
 
