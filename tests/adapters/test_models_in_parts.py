@@ -68,6 +68,7 @@ def test_diloco_does_not_average_rank_local_experts():
         assert all(torch.equal(run.trees[rank][path], leaf + 0.5 * updates[path]) for path, leaf in start.items())
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")  # two of the trees have no experts
 def test_mismatch_in_synchronized_leaves_still_raises():
     later = pc.partition({"experts.*": pc.piecewise({0: pc.chain(), 1: RING}), "*": RING})
     states = pc.simulate(later, [build_expert_tree(0, 1), build_expert_tree(1, 1)]).states
