@@ -10,10 +10,14 @@ from typing import Any
 import torch
 
 
-def find_instances(base: type) -> list[Any]:
-    """Search the heap for instances of `base`. That is slow, and misses those under ``gc.freeze()``."""
-    classes = set(map(id, _list_classes(base)))
-    return [each for each in gc.get_objects() if id(type(each)) in classes]
+def find_instances(*bases: type) -> list[Any]:
+    """Search the heap for instances of `bases`. That is slow, and misses those under ``gc.freeze()``.
+
+    The time grows with the number of subclasses, so pass the most specific classes.
+    """
+    classes = {id(each): each for base in bases for each in list_classes(base)}
+    # `gc.get_objects()` would also hold a tuple that another thread is building, which then raises SystemError.
+    return [each for each in gc.get_referrers(*classes.values()) if id(type(each)) in classes]
 
 
 def has_grad_scaler() -> bool:
@@ -24,7 +28,7 @@ def has_grad_scaler() -> bool:
 def list_grad_scalers() -> list[Any]:
     """Return the enabled GradScalers of this process. The heap is searched only when there may be a new one."""
     # Each instance holds a reference to its class.
-    counts = [sys.getrefcount(each) for each in _list_classes(torch.amp.GradScaler)]
+    counts = [sys.getrefcount(each) for each in list_classes(torch.amp.GradScaler)]
     scalers: list[Any] = [reference() for reference in _scalers]
     if counts != _reference_counts or None in scalers:
         scalers += find_instances(torch.amp.GradScaler)  # ``gc.freeze()`` may have hidden the known ones
@@ -40,7 +44,8 @@ def _is_enabled(scaler: Any) -> bool:
         return False
 
 
-def _list_classes(base: type) -> list[type]:
+def list_classes(base: type) -> list[type]:
+    """Return `base` and all its subclasses."""
     classes = [base]
     for each in classes:
         classes += each.__subclasses__()

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from ptcollect.foundation.compiling import eager, skip_frames
-from ptcollect.foundation.heap import find_instances
+from ptcollect.foundation.heap import find_instances, list_classes
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
 from ptcollect.foundation.torch_internals.models import ddp_parameters
@@ -51,7 +51,8 @@ def register_wrapper(module: Any, *_: object) -> None:
 
 def search_wrappers() -> None:
     """Search the heap for wrappers that have gone unnoticed, such as copies."""
-    _wrappers.update({each: None for each in find_instances(nn.Module) if _is_wrapper(type(each))})
+    classes = filter(_is_wrapper, list_classes(nn.Module))
+    _wrappers.update(dict.fromkeys(find_instances(*classes)))
 
 
 def _is_wrapper(kind: type) -> bool:
