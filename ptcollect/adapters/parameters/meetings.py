@@ -91,10 +91,10 @@ class Meetings:
         if not obstacle.is_proven:
             self._warn(
                 "timing",
-                "a round is postponed, because a rank that discarded gradients or skipped a step has made no progress "
-                "for several seconds and may be waiting for this one. If it is only slow, the result depends on "
-                "timing; to rule that out, call optimizer.zero_grad() and optimizer.step() instead of skipping the "
-                "step",
+                "a round is postponed, because a rank that skipped optimizer.step() or discarded its gradients has not "
+                "reached it for several seconds, and waiting longer could deadlock. This rank tries again at its next "
+                "step, so the result depends on timing. To skip a batch reproducibly, call optimizer.zero_grad() and "
+                "then optimizer.step()",
             )
         self.postponed += 1
         if self.postponed <= max(self._pipeline.period, _LEAST_PATIENCE):

@@ -169,7 +169,10 @@ class _Handshake:
     def _listen(self, place: Place, stack: ExitStack) -> tuple[str, int]:
         """Listen until `stack` is closed, and return the addresses and their common port."""
         if not place.host:
-            raise OSError("the IP address of this rank's network interface is unknown")
+            raise OSError(
+                "no IP address was found for this rank; set GLOO_SOCKET_IFNAME to the network interface that reaches "
+                "the other ranks, such as eth0"
+            )
         first, *others = place.host.split(",")
         while True:
             try:
