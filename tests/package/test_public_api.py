@@ -12,14 +12,17 @@ from pathlib import Path
 import pytest
 
 import ptcollect as pc
+from tests.support.pages import DOCS
 
 SNAPSHOT = Path(__file__).with_name("public_api.json")
 DEPRECATED = ["as_fsdp_hook", "rank_local", "from_rank_local", "topologies.Part", "topologies.Turn"]
 MEMBERS = {
     "Pipeline": "init update start __call__ begin apply quiet communicates consensus stateful works_on",
     "Transform": "init update check migrate quiet consensus __call__ stateful merges uses_step leafwise works_on "
-    "traceable",
-    "Comm": "rank size codec dtype device step plain encode decode accumulate exchange all_reduce fork wire_bytes",
+    "traceable round_schedule elementwise gossips robust",
+    "Comm": "rank size codec dtype device step plain encode decode accumulate exchange all_reduce fork wire_bytes "
+    "nodes within_node between_nodes reduce_scatter all_to_all all_gather hop sum_dtype allocate_packet",
+    "Context": "rank size codec step axes axis all_reduce fork replace apply",
     "comm.context.Context": "rank size codec step axes axis all_reduce fork replace",
     "adapters.handle.Handle": "state state_dict load_state_dict",
 }
@@ -102,6 +105,22 @@ def test_the_version_is_the_latest_release_in_the_changelog():
 
 def test_public_api_is_compatible_with_the_snapshot():
     assert not find_breaks(), "keep the old spelling in ptcollect/foundation/deprecated.py"
+
+
+def test_the_snapshot_has_every_member_that_the_reference_lists():
+    reference = "".join(page.read_text(encoding="utf-8") for page in (DOCS / "api").glob("*.md"))
+    entries = re.findall(r"::: ptcollect\.([\w.]+)\n.*\n +members: \[(.*)\]", reference)
+    documented = {f"{name}.{member}" for name, members in entries for member in members.split(", ")}
+    for members in re.findall(r"^ *\* (.*?):", pc.Comm.__doc__, re.MULTILINE):
+        documented |= {f"Comm.{member}" for member in re.findall(r"\w+", members)}
+    assert {"Context.apply", "Comm.all_gather"} <= documented
+    assert not documented - set(json.loads(SNAPSHOT.read_text())), "add them to MEMBERS, and record the API"
+
+
+def test_a_class_with_internal_members_is_restricted_under_each_of_its_names():
+    restricted = [pkgutil.resolve_name(f"ptcollect:{name}") for name in MEMBERS]
+    names = {name for name in pc.__all__ if getattr(pc, name) in restricted}
+    assert names <= set(MEMBERS)
 
 
 @pytest.mark.parametrize("now", ["a, b=1, d=0, *, c=2", "a=0, b=1, c=2", "a, b=1, *, d=0, c=2, **options"])
