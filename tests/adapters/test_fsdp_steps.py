@@ -237,6 +237,21 @@ def test_replicated_parameters_stay_equal_under_tensor_parallelism(rank, n):
 
 
 @on_ranks(4)
+def test_replicated_gradients_stay_equal_under_tensor_parallelism_and_topk(rank, n):
+    """topk ranks a whole bucket, so the shards in it would decide which replicated elements are sent."""
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+    model = parallelize_module(build_block(), mesh["tp"], {"1": ColwiseParallel(), "3": RowwiseParallel()})
+    for ratio in (0.2, 0.4, 0.6, 0.8):
+        model.zero_grad()
+        compute_loss(model, 0, rank // 2).backward()
+        pipeline = pc.chain(pc.bucketize(), pc.compress(pc.codecs.topk(ratio)), pc.all_gather_avg())
+        pc.sync_grads(pipeline, model, group=mesh["dp"])
+        replicated = torch.cat([model[0].weight.grad, model[0].bias.grad, model[3].bias.grad.to_local()])
+        assert replicated.any()
+        assert_equal_on_ranks([replicated], mesh["tp"].get_group())
+
+
+@on_ranks(4)
 def test_pipeline_parallel_stages_are_not_mistaken_for_replicas(rank, n):
     model = shard(init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))["dp"])
     pc.attach(MEAN, model)

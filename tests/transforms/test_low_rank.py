@@ -236,6 +236,18 @@ def test_low_rank_is_the_identity_at_world_size_one():
     assert torch.equal(run.trees[0]["w"], grads["w"])
 
 
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_a_non_finite_gradient_at_world_size_one_gives_nan_and_keeps_the_state(value):
+    sync = pc.chain(pc.error_feedback(), pc.low_rank(2), RING)
+    grads = {"w": real(8, 6), "b": real(8, seed=1)}
+    before = pc.simulate(sync, [grads]).states
+    grads["w"][3, 2] = value
+    run = pc.simulate(sync, [grads], before)
+    assert all(leaf.isnan().all() for leaf in run.trees[0].values())
+    for stage in ("error_feedback", "low_rank"):
+        torch.testing.assert_close(run.states[0][stage], before[0][stage], rtol=0, atol=0)
+
+
 # Degenerate matrices for QR and power iteration ---------------------------------------------------------------------
 
 CODECS = (None, "bf16", "int8", "int4", "fp8", "sign", "ternary", "topk")
