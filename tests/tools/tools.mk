@@ -7,7 +7,7 @@ test-tools: $(INSTALLED) .venv-tools/.installed
 
 # ms-swift needs a newer release of datasets than LLaMA-Factory allows, so it gets one outside site-packages.
 .venv-tools/.installed: tests/tools/requirements.txt
-	$(call create_venv,.venv-tools)
+	$(call create_venv,.venv-tools,$(PYTHON))
 	.venv-tools/bin/python -m $(PIP_INSTALL) --no-compile -r $<
 	.venv-tools/bin/python -m $(PIP_INSTALL) --no-deps --upgrade --target .venv-tools/swift-packages datasets==4.8.4
 	@rm -f .venv-tools/.incomplete
