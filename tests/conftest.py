@@ -25,7 +25,7 @@ import torch
 
 from ptcollect.interpreters.runtime.process_groups import used_group
 from tests.cuda.standins import library
-from tests.support import quick, ranks, releases, scheduling
+from tests.support import quick, ranks, releases, scheduling, slow_cases
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
@@ -33,12 +33,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     for flag, selection in (("--quick", quick.CASES), ("--oldest", quick.OLDEST)):
         text = "run only a selection of tests/support/quick.py"
         parser.addoption(flag, dest="selection", action="store_const", const=selection, help=text)
+    parser.addoption("--ci", action="store_true", help="leave out the cases that tests/support/slow_cases.json thins")
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
 def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(50_000)  # the default of 700 collects far too often
     config.addinivalue_line("markers", "on_ranks: see `on_ranks` in support/ranks.py")
+    config.addinivalue_line("markers", "emulation: checks more on the emulated device than on the stand-in GPUs")
     # Libraries choose their folders on import. They would write to HOME or the checkout, or leave files in /tmp.
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
         os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
@@ -68,6 +70,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
     if selection := config.getoption("selection"):
         items[:] = quick.select_tests(items, selection)
+    elif config.getoption("ci"):
+        items[:] = slow_cases.thin_cases(items, slow_cases.SECTIONS["stand-ins" if library.IS_ACTIVE else "cpu"])
     items.sort(key=scheduling.find_priority)
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):
@@ -80,6 +84,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()  # otherwise every full collection visits all of torch and thousands of test items
     atexit.register(gc.unfreeze)  # or Triton reports its frozen objects as leaks
     ranks.prepare()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = [report for reports in terminalreporter.stats.values() for report in reports]
+    for name in slow_cases.list_outdated_entries(reports):
+        terminalreporter.write_line(f"All cases of {name} ran. Update its entry in tests/support/slow_cases.json.")
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -8,14 +8,20 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
+  all-tests:
+    uses: ./.github/workflows/all.yml
+
   build:
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: make dist
@@ -28,14 +34,14 @@ jobs:
       - name: Keep only one runner's sdist
         if: runner.arch != 'X64'
         run: rm dist/*.tar.gz
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: dist-${{ runner.arch }}
           path: dist
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [ci, all-tests, build]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:
@@ -47,7 +53,7 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: gh api "repos/$GITHUB_REPOSITORY/environments/pypi" --jq '.protection_rules[].type' | grep -x required_reviewers
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           path: dist
           merge-multiple: true

@@ -22,11 +22,16 @@ EMULATED = DEVICE == emulated_gpu.DEVICE
 ON_STANDINS = DEVICE == "cuda" and library.IS_ACTIVE
 COUNTS_WAITS = EMULATED or ON_STANDINS
 IS_REAL_GPU = DEVICE == "cuda" and not ON_STANDINS
-emulated_only = pytest.mark.skipif(not EMULATED, reason="replaces parts of the emulation")
 needs_counters = pytest.mark.skipif(not COUNTS_WAITS, reason="needs the emulation or the stand-in GPUs")
 
 if ON_STANDINS:
     preload_modules()
+
+
+def emulated_only(test):
+    """Mark a test that cannot run on the stand-ins or on real GPUs."""
+    skip = pytest.mark.skipif(not EMULATED, reason="replaces parts of the emulation")
+    return pytest.mark.emulation(skip(test))
 
 
 def run_on_device(n, function, backend="nccl", environment=None, ends=None, **arguments):

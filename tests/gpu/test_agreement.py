@@ -2,6 +2,7 @@
 
 import itertools
 
+import pytest
 import torch
 
 import ptcollect as pc
@@ -32,6 +33,7 @@ def run_pipelines(rank, n):
     return results
 
 
+@pytest.mark.emulation
 def test_a_cpu_rank_agrees_with_ranks_that_round_differently():
     on_cpu, *others = run_on_device(3, run_pipelines, backend="gloo")
     differ = [text for text in on_cpu for other in others if not all(map(torch.equal, on_cpu[text], other[text]))]

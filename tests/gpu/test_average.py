@@ -81,6 +81,7 @@ def check_training(rank, n, nodes):
         handle.remove()
 
 
+@pytest.mark.emulation
 @pytest.mark.parametrize("nodes", [(0, 0), (0, 0, 0), (0, 0, 1, 1), (0, 1, 0), (0, 1, 0, 1, 0)], ids=str)
 def test_ddp_with_preset_pipelines_matches_the_simulator(nodes):
     run_on_device(len(nodes), check_training, nodes=nodes)
@@ -109,6 +110,7 @@ def check_finish(rank, n):
     assert len(emulated_nccl.launches) == 4 * EMULATED
 
 
+@pytest.mark.emulation
 def test_finish_averages_16_bit_weights_with_four_collectives():
     run_on_device(4, check_finish)
 
@@ -127,6 +129,7 @@ def check_failure(rank, n):
     assert pipeline(x).cpu().eq(127).all()
 
 
+@pytest.mark.emulation
 @needs_counters
 def test_a_failure_between_two_collectives_reaches_all_ranks_and_the_next_call_works():
     run_on_device(4, check_failure)

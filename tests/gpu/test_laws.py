@@ -41,6 +41,7 @@ def check_table(rank, n):
                 assert not oracle.complaint(leaf.cpu(), right), where
 
 
+@pytest.mark.emulation
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_pipelines_on_a_device_match_the_simulator_and_the_reference(n):
     run_on_device(n, check_table)
@@ -59,6 +60,7 @@ def check_codecs(rank, n):
             torch.testing.assert_close(decoded, codec.decode(reference, numel, x.dtype), msg=f"{codec!r}, {kind}")
 
 
+@pytest.mark.emulation
 def test_codecs_have_the_wire_format_and_the_range_of_the_cpu():
     run_on_device(1, check_codecs)
 

@@ -65,6 +65,7 @@ def check_launch_order(rank, n):
     assert_launch_order(["user's", *["private"] * 2 * (n - 1)] * 4)
 
 
+@pytest.mark.emulation
 @needs_counters
 def test_a_buckets_nccl_launches_are_not_interleaved_with_user_collectives_in_backward():
     run_on_device(3, check_launch_order)
@@ -82,6 +83,7 @@ def check_skipped_layer(rank, n):
     assert_launch_order(["private", "user's", "private", "private"])
 
 
+@pytest.mark.emulation
 @needs_counters
 def test_the_bucket_of_a_layer_that_one_rank_always_skips_is_launched_last_on_all_ranks():
     run_on_device(2, check_skipped_layer)
@@ -132,6 +134,7 @@ def check_background(rank, n):
     assert not emulated_nccl.launches
 
 
+@pytest.mark.emulation
 def test_delayed_outer_steps_communicate_over_gloo():
     run_on_device(2, check_background)
 
@@ -183,6 +186,7 @@ def check_failed_peer(rank, n, host):
     assert_mean_works(rank, n)
 
 
+@pytest.mark.emulation
 @pytest.mark.parametrize("host", ["blocked", "runs ahead"])
 def test_ranks_abort_and_raise_in_the_call_in_which_a_peer_fails(host):
     run_on_device(2, check_failed_peer, host=host)
@@ -216,6 +220,7 @@ def check_exit(rank, n):
             assert_mean_works(rank, n)
 
 
+@pytest.mark.emulation
 @needs_counters
 def test_a_rank_that_exits_between_calls_waits_for_its_transfers_and_not_for_its_peers():
     run_on_device(2, check_exit)

@@ -40,20 +40,13 @@ FORMATS = {
 ADAPTERS = {
     "adapters/test_absent_gradients.py": 1,
     "adapters/test_attach.py": 1,
-    "adapters/test_attach_events.py": 1,
-    "adapters/test_attach_optimizers.py": 1,
-    "adapters/test_attach_rounds.py": 1,
-    "adapters/test_attach_torch_features.py": 1,
     "adapters/test_conflicts.py": 1,
-    "adapters/test_connection.py": 1,
     "adapters/test_copied_gradients.py": 1,
     "adapters/test_ddp_callers.py": 1,
-    "adapters/test_ddp_failures.py": 1,
     "adapters/test_ddp_state.py::test_the_hook_starts_from_the_state_that_it_is_given": 1,
     "adapters/test_existing_jobs.py": 1,
     "adapters/test_explicit_state.py": 1,
     "adapters/test_fsdp_shards.py": 1,
-    "adapters/test_guard_quiet.py": 1,
     "adapters/test_hsdp_overlap.py::test_gradient_communication_overlaps_backward_from_the_first_step": 1,
     "adapters/test_like_ddp.py": 1,
     "adapters/test_loop_arguments.py": ALL,
@@ -61,26 +54,21 @@ ADAPTERS = {
     "adapters/test_partial_residuals.py": 1,
     "adapters/test_pickled_handle.py": 1,
     "adapters/test_sample_weights.py::test_every_adapter_weights_gradients_by_sample_count": 7,
-    "adapters/test_setups.py": 1,
     "adapters/test_slices.py::test_sharded_and_unsharded_diloco_state_give_identical_weights_without_compression": 1,
     "adapters/test_sync_grads.py": 1,
     "adapters/test_sync_params.py": 1,
-    "adapters/test_unequal_checkpoints.py": 1,
     "integrations/test_frameworks.py": 1,
 }
 
 OTHERS = {
     "codecs": 8,
     "commands": 1,
-    "commands/test_plan_gpus.py": 0,
     "docs/test_choosing.py": 1,
     "docs/test_links.py": ALL,
     "docs/test_torch_releases.py": ALL,
-    "elastic/test_guide.py": 1,
     "elastic/test_outliers.py": 1,
     "elastic/test_peers.py": ALL,
     "elastic/test_rounds.py": 1,
-    "foundation/state/test_first_rank.py": 1,
     "foundation/state/test_state_follows.py": ALL,
     "gpu/test_kernel_check.py": 1,
     "gpu/test_state.py": 1,
@@ -101,24 +89,71 @@ OTHERS = {
     "laws": 1,
     "laws/test_laws.py::test_representable_mean_has_no_intermediate_overflow": ALL,
     "package": ALL,
-    "package/test_compile.py": 0,
-    "package/test_footprint.py": 0,
-    "package/test_one_graph.py": 0,
     "package/test_short_names.py": 4,
-    "package/test_typing.py": 0,
     "recipes": 2,
     "reducers": 2,
-    "reducers/test_untrusted_ranks.py": 0,
     "stages": ALL,
     "support/test_selections.py": ALL,
     "topologies": ALL,
     "transforms": 2,
     "transforms/test_bucketize.py": ALL,
-    "transforms/test_device_buckets.py": 1,
     "transforms/test_compress.py": ALL,
 }
 
-CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS
+# Files and functions within the entries above that take long for what they add, such as training runs and subprocesses.
+SLOW = (
+    "adapters/test_attach.py::test_sharded_replicas_resume_streaming_diloco",
+    "adapters/test_existing_jobs.py::test_other_all_reduces_do_not_warn_and_are_examined_at_most_once",
+    "codecs/test_sparsification.py::test_randk_samples_indices_uniformly",
+    "codecs/test_unbiasedness.py",
+    "commands/test_commands.py::test_bench_byte_counts_match_the_simulator",
+    "commands/test_plan_gpus.py",
+    "commands/test_plan_table.py",
+    "gpu/test_training.py::test_hook_and_attach_match_plain_ddp_when_ddp_is_built_in_a_side_stream",
+    "interpreters/functional/test_spmd.py",
+    "interpreters/runtime/test_transports.py::test_the_nccl_transport_satisfies_the_transport_contract",
+    "interpreters/step/test_gain_metrics.py",
+    "interpreters/step/test_number_buckets.py",
+    "interpreters/step/test_window.py",
+    "kernels/test_in_place_results.py",
+    "laws/test_derivatives.py::test_law_16_gradients_on_real_ranks_match_the_reference_or_raise",
+    "laws/test_gloo.py",
+    "laws/test_mismatches.py::test_law_11_concurrent_leaves_of_mixed_sizes_do_not_deadlock",
+    "laws/test_separate_scales.py",
+    "package/test_compile.py",
+    "package/test_footprint.py",
+    "package/test_one_graph.py",
+    "package/test_parsing.py::test_any_string_option_round_trips",
+    "package/test_short_names.py::test_results_averaged_over_steps_approach_the_exact_mean",
+    "package/test_short_names.py::test_training_with_a_codec_name_converges_to_the_optimum_of_the_global_loss",
+    "package/test_typing.py",
+    "reducers/test_average.py::test_attached_model_on_several_nodes_matches_the_simulator",
+    "reducers/test_average.py::test_the_error_of_int8_does_not_grow_with_the_ranks",
+    "reducers/test_gossip.py",
+    "reducers/test_pieces.py",
+    "reducers/test_untrusted_ranks.py",
+    "stages/test_added_leaves.py",
+    "stages/test_composition.py::test_a_pickled_pipeline_runs",
+    "stages/test_decorator.py::test_cloudpickle_sends_the_stages_of_a_script_by_value",
+    "stages/test_decorator.py::test_decorated_transforms_match_the_reference_under_simulate_and_vmap",
+    "stages/test_gathered_packets.py",
+    "stages/test_inside_shard.py",
+    "stages/test_leaf_order.py::test_stages_are_correct_on_ranks_with_different_hash_seeds",
+    "stages/test_published_methods.py",
+    "stages/test_unused_rules.py",
+    "transforms/parameters/test_gloo_parameters.py",
+    "transforms/parameters/test_large_models.py",
+    "transforms/parameters/test_local_sgd.py::test_diloco_example_runs_and_reports_the_bytes_sent",
+    "transforms/parameters/test_local_sgd.py::test_local_steps_on_digits_are_about_as_accurate_as_averaging_every_step",
+    "transforms/test_compress_schedule.py",
+    "transforms/test_device_buckets.py",
+    "transforms/test_error_feedback.py::test_sign_compression_converges_only_with_error_feedback",
+    "transforms/test_low_rank.py::test_ranks_with_different_thread_counts_stay_bitwise_identical",
+    "transforms/test_shard_nodes.py",
+    "transforms/test_stored_residuals.py",
+)
+
+CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS | dict.fromkeys(SLOW, 0)
 
 OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "adapters/test_absent_gradients.py": 2,
@@ -167,13 +202,18 @@ def sample_evenly(cases, count):
     return [cases[(2 * part + 1) * len(cases) // (2 * count)] for part in range(count)]
 
 
-def select_tests(items, selection):
-    """Return the subset of the collected pytest `items` that `selection` names."""
+def group_by_function(items):
+    """Return the collected pytest `items` by the id of their test function."""
     by_function = defaultdict(list)
     for item in items:
         by_function[item.nodeid.partition("[")[0]].append(item)
+    return by_function
+
+
+def select_tests(items, selection):
+    """Return the subset of the collected pytest `items` that `selection` names."""
     selected = []
-    for name, cases in by_function.items():
+    for name, cases in group_by_function(items).items():
         count = count_cases(name.removeprefix("tests/"), selection) if name.startswith("tests/") else ALL
         selected += sample_evenly(cases, count)
     return selected

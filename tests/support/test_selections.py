@@ -1,4 +1,4 @@
-"""Test the selection of test cases: the ``--quick`` subset, and pairwise combinations of options."""
+"""Test the selection of test cases: the ``--quick`` subset, the ``--ci`` subset, and pairwise combinations."""
 
 import itertools
 import math
@@ -7,13 +7,13 @@ import re
 import pytest
 
 from tests.foundation.state.fixtures import write_runs
-from tests.support import quick
+from tests.support import quick, slow_cases
 from tests.support.combinations import cover_pairs
 from tests.support.pages import DOCS, ROOT
 
 
-def test_every_entry_of_the_quick_tests_exists():
-    for entry in quick.CASES | quick.OLDEST:
+def test_every_entry_of_the_selections_exists():
+    for entry in itertools.chain(quick.CASES, quick.OLDEST, *slow_cases.SECTIONS.values()):
         name, _, function = entry.partition("::")
         path = ROOT / "tests" / name
         assert path.exists(), entry
@@ -34,6 +34,42 @@ def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
         ),
     )
     assert {run.partition("/")[0] for run in sample} == {run.partition("/")[0] for run in runs}
+
+
+def test_ci_keeps_a_case_of_every_function_and_all_cases_of_stored_formats():
+    for entries in slow_cases.SECTIONS.values():
+        assert [name for name, entry in entries.items() if not 0 < len(entry["run"]) < entry["of"]] == []
+        assert [name for name in entries if name.startswith(slow_cases.NEVER_THINNED)] == []
+
+
+@pytest.fixture
+def collected(request):
+    """Return pytest's items for a function with three cases, and for a function with one."""
+    names = ["test_slow[a]", "test_slow[b]", "test_slow[c]", "test_new"]
+    return [pytest.Function.from_parent(request.node.parent, name=name, callobj=lambda: None) for name in names]
+
+
+@pytest.mark.parametrize(
+    ("entry", "names", "is_outdated"),
+    [
+        ({"run": ["c", "a"], "of": 3}, ["test_slow[a]", "test_slow[c]"], False),
+        ({"run": ["a"], "of": 2}, ["test_slow[a]", "test_slow[b]", "test_slow[c]"], True),
+        ({"run": ["a", "z"], "of": 3}, ["test_slow[a]", "test_slow[b]", "test_slow[c]"], True),
+    ],
+    ids=["current", "case added", "case renamed"],
+)
+def test_ci_thins_a_function_only_while_its_entry_is_current(collected, entry, names, is_outdated):
+    function = "support/test_selections.py::test_slow"
+    selected = slow_cases.thin_cases(collected, {function: entry})
+    assert [item.name for item in selected] == [*names, "test_new"]
+    assert slow_cases.list_outdated_entries(selected) == [f"tests/{function}"] * is_outdated
+
+
+def test_the_workflow_runs_every_part_of_the_full_check():
+    if not (ROOT / ".github").exists():
+        pytest.skip("a source distribution has no workflow")
+    parts = re.search(r"^PARTS=\((.*)\)", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)[1].split()
+    assert f"part: [{', '.join(parts)}]" in (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("sizes", [(2, 2, 2), (3, 2, 2, 2), (2, 7, 6, 2)], ids=str)
