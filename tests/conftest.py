@@ -68,10 +68,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
+    collected = set(items)
+    names_a_case = any(argument.endswith("]") for argument in config.args)
     if selection := config.getoption("selection"):
         items[:] = quick.select_tests(items, selection)
-    elif config.getoption("ci"):
+    elif config.getoption("ci") and not names_a_case:
         items[:] = slow_cases.thin_cases(items, slow_cases.SECTIONS["stand-ins" if library.IS_ACTIVE else "cpu"])
+    if dropped := collected.difference(items):
+        config.hook.pytest_deselected(items=list(dropped))
     items.sort(key=scheduling.find_priority)
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):
@@ -88,8 +92,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
-    for name in slow_cases.list_outdated_entries(reports):
-        terminalreporter.write_line(f"All cases of {name} ran. Update its entry in tests/support/slow_cases.json.")
+    if names := slow_cases.list_outdated_entries(reports):
+        terminalreporter.section("functions whose cases differ from tests/support/slow_cases.json")
+        terminalreporter.write_line("\n".join(names))
+        terminalreporter.write_line("All their cases ran. If you have changed the cases, update the entries.")
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

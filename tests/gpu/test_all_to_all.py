@@ -61,6 +61,7 @@ def check_bits(rank, n):
         assert same_data(residuals, expected.states[rank]["error_feedback"]["residual"]), codec
 
 
+@pytest.mark.emulation
 def test_gpu_results_match_the_cpu_bitwise():
     run_on_device(3, check_bits)
 

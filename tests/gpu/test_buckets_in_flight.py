@@ -113,6 +113,7 @@ def check_two_levels(rank, n):
     assert sorted(sizes)[1:] == [1 << 15, 1 << 15, 45_056]
 
 
+@pytest.mark.emulation
 def test_multi_node_average_overlaps_buckets_aligns_chunks_and_splits_large_buckets():
     run_on_device(4, check_two_levels)
 

@@ -3,6 +3,7 @@
 import os
 from unittest import mock
 
+import pytest
 import torch
 from torch import nn
 
@@ -59,5 +60,6 @@ def check_adapters(rank, n):
             assert sent.rounds > 4 or BACKEND == "gloo"  # a bucket takes four
 
 
+@pytest.mark.emulation
 def test_buckets_during_backward_equal_those_of_the_simulator():
     run_on_device(4, check_adapters)

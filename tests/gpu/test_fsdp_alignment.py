@@ -30,5 +30,6 @@ def check_alignment(rank, n):
         assert [(each.kind, each.part % 16) for each in requests] == [("all_to_all", 0), ("all_gather", 0)]
 
 
+@pytest.mark.emulation
 def test_payloads_are_16_byte_aligned_with_and_without_fused_kernels():
     run_on_device(3, check_alignment)

@@ -37,6 +37,7 @@ def check_hook(rank, n):
             assert (sent.bytes, sent.messages, sent.rounds) == (run.bytes[rank], run.messages[rank], run.rounds[rank])
 
 
+@pytest.mark.emulation
 def test_the_hook_on_two_nodes_equals_the_simulator():
     run_on_device(4, check_hook)
 

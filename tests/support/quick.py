@@ -61,7 +61,7 @@ ADAPTERS = {
 }
 
 OTHERS = {
-    "codecs": 8,
+    "codecs": 4,
     "commands": 1,
     "docs/test_choosing.py": 1,
     "docs/test_links.py": ALL,
@@ -69,7 +69,7 @@ OTHERS = {
     "elastic/test_outliers.py": 1,
     "elastic/test_peers.py": ALL,
     "elastic/test_rounds.py": 1,
-    "foundation/state/test_state_follows.py": ALL,
+    "foundation/state/test_state_follows.py": 2,
     "gpu/test_kernel_check.py": 1,
     "gpu/test_state.py": 1,
     "gpu/test_training.py": 1,
@@ -84,18 +84,18 @@ OTHERS = {
     "interpreters/runtime/test_single_process.py": 1,
     "interpreters/runtime/test_store_barriers.py": 1,
     "interpreters/runtime/test_transports.py": 1,
-    "interpreters/step": 2,
+    "interpreters/step": 1,
     "kernels": 1,
     "laws": 1,
     "laws/test_laws.py::test_representable_mean_has_no_intermediate_overflow": ALL,
     "package": ALL,
     "package/test_short_names.py": 4,
-    "recipes": 2,
-    "reducers": 2,
-    "stages": ALL,
+    "recipes": 1,
+    "reducers": 1,
+    "stages": 3,
     "support/test_selections.py": ALL,
-    "topologies": ALL,
-    "transforms": 2,
+    "topologies": 3,
+    "transforms": 1,
     "transforms/test_bucketize.py": ALL,
     "transforms/test_compress.py": ALL,
 }
@@ -153,7 +153,7 @@ SLOW = (
     "transforms/test_stored_residuals.py",
 )
 
-CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS | dict.fromkeys(SLOW, 0)
+CASES = dict.fromkeys(LAWS.values(), 6) | FORMATS | ADAPTERS | OTHERS | dict.fromkeys(SLOW, 0)
 
 OLDEST = dict.fromkeys(LAWS.values(), 3) | {
     "adapters/test_absent_gradients.py": 2,

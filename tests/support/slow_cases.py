@@ -2,16 +2,16 @@
 
 slow_cases.json has an entry for each thinned function, under tests/:
 
-    "adapters/test_hsdp.py::test_name": {"run": ["4-bf16"], "of": 6}
+    "adapters/test_hsdp.py::test_name": {"run": ["4-bf16"], "digest": "1c291ca3"}
 
-CI runs the cases with the ids in "run". The entry holds only while the function has these ids, and as many cases as
-"of" says. Otherwise all its cases run, so that no new case is left out by accident. A function without an entry runs
-whole.
+CI runs the cases with the ids in "run". "digest" identifies the ids of all the function's cases. When these change, all
+cases run, so that no new case is left out by accident. A function without an entry runs whole.
 
 The stand-in GPUs have their own section, because tests/gpu has other cases and costs there.
 """
 
 import json
+import zlib
 from pathlib import Path
 
 from tests.support.quick import group_by_function
@@ -19,14 +19,25 @@ from tests.support.quick import group_by_function
 SECTIONS = json.loads(Path(__file__).with_suffix(".json").read_text(encoding="utf-8"))
 NEVER_THINNED = (
     "adapters/test_lifecycles.py::test_example_program_matches_the_reference",
+    "docs/test_code_blocks.py",
+    "docs/test_pasted_programs.py::test_the_code_of_a_guide_leaves_equal_parameters_on_all_ranks",
+    "docs/test_shell_blocks.py",
     "foundation/state/test_formats.py",
     "foundation/state/test_run_formats.py",
     "foundation/state/test_sharded_formats.py",
+    "foundation/state/test_slices.py::test_diloco_with_shard_is_sliced_and_loads_the_whole_state_that_0_7_saved",
+    "foundation/state/test_slices.py::test_resuming_is_bitwise_exact",
     "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format",
 )
-"""The fixtures of stored formats, and the programs that once failed. Each case guards something else."""
+"""The programs that once failed, the pages' code, and the stored formats. Each case guards something else."""
 OUTDATED = "outdated entry of slow_cases.json"
 """The name of a user property, which carries such an entry from an xdist worker to the summary."""
+
+
+def compute_digest(nodeids):
+    """Return a checksum of the ids of a function's cases, which does not depend on its name or on their order."""
+    ids = sorted(nodeid.partition("[")[2] for nodeid in nodeids)
+    return f"{zlib.crc32(json.dumps(ids).encode()):08x}"
 
 
 def thin_cases(items, entries):
@@ -38,14 +49,15 @@ def thin_cases(items, entries):
             continue
         chosen = {f"{name}[{case}]" for case in entry["run"]}
         collected = {case.nodeid for case in cases}
-        if len(cases) == entry["of"] and chosen <= collected:
+        digest = compute_digest(collected)
+        if digest == entry["digest"] and chosen <= collected:
             dropped |= collected - chosen
         else:
-            cases[0].user_properties.append((OUTDATED, name))
+            cases[0].user_properties.append((OUTDATED, f"{name} (digest {digest})"))
     return [item for item in items if item.nodeid not in dropped]
 
 
 def list_outdated_entries(reports):
-    """Return the functions that ran whole because their cases have changed, given pytest's test `reports`."""
+    """Return the functions whose cases differ from their entries, with their digests, given pytest's `reports`."""
     properties = [each for report in reports for each in getattr(report, "user_properties", ())]
     return sorted({name for key, name in properties if key == OUTDATED})

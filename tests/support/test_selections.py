@@ -38,7 +38,7 @@ def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
 
 def test_ci_keeps_a_case_of_every_function_and_all_cases_of_stored_formats():
     for entries in slow_cases.SECTIONS.values():
-        assert [name for name, entry in entries.items() if not 0 < len(entry["run"]) < entry["of"]] == []
+        assert [name for name, entry in entries.items() if not entry["run"]] == []
         assert [name for name in entries if name.startswith(slow_cases.NEVER_THINNED)] == []
 
 
@@ -50,19 +50,17 @@ def collected(request):
 
 
 @pytest.mark.parametrize(
-    ("entry", "names", "is_outdated"),
-    [
-        ({"run": ["c", "a"], "of": 3}, ["test_slow[a]", "test_slow[c]"], False),
-        ({"run": ["a"], "of": 2}, ["test_slow[a]", "test_slow[b]", "test_slow[c]"], True),
-        ({"run": ["a", "z"], "of": 3}, ["test_slow[a]", "test_slow[b]", "test_slow[c]"], True),
-    ],
-    ids=["current", "case added", "case renamed"],
+    ("recorded", "run", "expected"),
+    [("cba", "ca", "ac"), ("ab", "a", "abc"), ("abz", "a", "abc"), ("abc", "az", "abc")],
+    ids=["current", "case added", "case replaced", "unknown id"],
 )
-def test_ci_thins_a_function_only_while_its_entry_is_current(collected, entry, names, is_outdated):
+def test_ci_thins_a_function_only_while_its_entry_is_current(collected, recorded, run, expected):
     function = "support/test_selections.py::test_slow"
+    entry = {"run": list(run), "digest": slow_cases.compute_digest(f"test_slow[{case}]" for case in recorded)}
     selected = slow_cases.thin_cases(collected, {function: entry})
-    assert [item.name for item in selected] == [*names, "test_new"]
-    assert slow_cases.list_outdated_entries(selected) == [f"tests/{function}"] * is_outdated
+    assert [item.name for item in selected] == [*(f"test_slow[{case}]" for case in expected), "test_new"]
+    outdated = [name.split()[0] for name in slow_cases.list_outdated_entries(selected)]
+    assert outdated == ([f"tests/{function}"] if expected == "abc" else [])
 
 
 def test_the_workflow_runs_every_part_of_the_full_check():
