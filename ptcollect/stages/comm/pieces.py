@@ -47,4 +47,4 @@ def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm, numel: in
     if len(pieces) == 1:
         return pieces[0]
     sizes = [comm._count_held_bytes(numel // len(pieces), scatters=scatters)] * len(pieces)
-    return Fork(comm.about, [], pieces, shares_tag=True, sizes=sizes, window=comm._window)
+    return Fork(comm.about, pieces, shares_tag=True, sizes=sizes, window=comm._window)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.stages.comm.collectives import Collective
-from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Packet, Request
+from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Packet
 
 
 class SubgroupExchange(Exchange):
@@ -44,25 +44,24 @@ class SubgroupAllReduce(AllReduce):
     """The index of this rank in ``about.subgroup``."""
 
     def __await__(self) -> Generator[Any, Any, Tensor]:
-        if self in self.outstanding:
-            self.outstanding.remove(self)
+        self._mark_awaited()
         return self._sum().__await__()
 
     async def _sum(self) -> Tensor:
         ranks, values = self.about.subgroup, self.read()
         padded = torch.nn.functional.pad(values.flatten(), (0, -values.numel() % len(ranks)))
-        part = await Collective(self.about, [], "reduce_scatter", padded, ranks, self.position)
-        total = await Collective(self.about, [], "all_gather", part, ranks, self.position)
+        part = await Collective(self.about, "reduce_scatter", padded, ranks, self.position)
+        total = await Collective(self.about, "all_gather", part, ranks, self.position)
         self.write(total[: values.numel()].view_as(values))
         return self.tensor
 
 
-def request_all_reduce(about: About, outstanding: list[Request[Any]], rank: int, *tensors: Tensor) -> AllReduce:
+def request_all_reduce(about: About, rank: int, *tensors: Tensor) -> AllReduce:
     """Create a request to all-reduce (sum) `tensors` in place.
 
     The sum covers ``about.subgroup`` if that is set, and otherwise the whole mesh dim. `rank` is this rank's index
     among the participants.
     """
     if about.subgroup:
-        return SubgroupAllReduce(about, outstanding, tensors[0], tensors[1:], position=rank)
-    return AllReduce(about, outstanding, tensors[0], tensors[1:])
+        return SubgroupAllReduce(about, tensors[0], tensors[1:], position=rank)
+    return AllReduce(about, tensors[0], tensors[1:])
