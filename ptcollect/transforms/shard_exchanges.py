@@ -6,14 +6,18 @@ is the same as with point-to-point messages.
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.stacks import has_gpu_kernel, sum_packets
 from ptcollect.reducers.all_to_all import gather_results, scatter_chunks, sum_in_rank_order
 from ptcollect.reducers.averaging import split_among_ranks
+from ptcollect.reducers.by_collectives import is_lossless
+from ptcollect.stages.comm.buckets import Bucket
 from ptcollect.stages.comm.chunk import Chunk
 from ptcollect.stages.comm.requests import Packet
+from ptcollect.stages.comm.result_packets import ResultPackets, count_aligned_bytes
 
 
 async def scatter_shards(x: Chunk, scale: float) -> Tensor:
@@ -47,6 +51,39 @@ async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
     if isinstance(inbox := x.inbox, Tensor):
         request.out = inbox.view(packet.data.dtype)
     x.store(Packet(await request, x.numel))
+
+
+def offer_packets(x: Chunk, bucket: Bucket) -> ResultPackets | None:
+    """Return a collector for the encoded result of this rank's shard, or None if the result must be sent decoded.
+
+    The packets may replace the decoded values only if that changes no bit of the result or of the residual.
+    """
+    comm = x.comm
+    if comm._has_codec or x.numel % comm.size or not comm.dtype.is_floating_point:
+        return None
+    # Decoding into bfloat16 leaves rounds as sending does, but only the shard's owner may record that error.
+    is_bfloat16 = bucket.tensors[0].dtype == torch.bfloat16 and comm.codec == Cast(torch.bfloat16)
+    if not (is_lossless(comm) or (is_bfloat16 and bucket.context.residuals is None)):
+        return None
+    numel = x.numel // comm.size
+    return ResultPackets(numel, comm.size, comm.codec.wire_bytes(numel))
+
+
+async def gather_packets(x: Chunk, packets: ResultPackets) -> None:
+    """All-gather the ranks' encoded shards, and decode them as the result of the bucket `x`."""
+    comm, codec = x.comm, packets.codec
+    gathered = await comm.all_gather(packets.join(comm.device))
+    x = x.with_comm(comm.replace(codec=codec))
+    widths = packets.widths * comm.size
+    if packets.is_stack:
+        x.store_rows(gathered, len(widths))
+        return
+    start = offset = 0
+    for width in widths:
+        data = gathered[offset : offset + codec.wire_bytes(width)]
+        x[start : start + width].store(Packet(data, width))
+        start += width
+        offset += count_aligned_bytes(codec, width)
 
 
 def _can_use_collectives(x: Chunk) -> bool:

@@ -80,7 +80,10 @@ def test_sharding_by_detected_nodes_matches_an_explicit_mesh_on_gloo_and_nccl(re
         found = pc.simulate(
             pc.chain(pc.bucketize(), pc.shard(), SQRT8, reducer()), draw(12, dtype), nodes=3, backend=backend
         )
-        assert same_data(list_outcome(found), list_outcome(expected))
+        assert same_data(found.trees, expected.trees)
+        assert (found.messages, found.rounds) == (expected.messages, expected.rounds)
+        sends_packets = reducer is not gathered_mean and dtype != torch.float16
+        assert found.bytes < expected.bytes if sends_packets else found.bytes == expected.bytes
 
 
 @every_backend
@@ -107,12 +110,13 @@ def test_uneven_node_warning_on_a_mesh_does_not_recommend_the_average_reducer():
         pc.simulate(pc.chain(pc.shard(), pc.average(axis="data")), draw(6), axes={"data": 3, "tensor": 2}, nodes=3)
 
 
-def test_only_inter_node_traffic_is_compressed():
+def test_only_the_sum_within_a_node_is_uncompressed():
     numel, nodes, node_size = 8 * 3 * 256, 3, 4
     sent = pc.simulate(CHAIN, [torch.ones(numel)] * (nodes * node_size), nodes=node_size).bytes
-    within = 2 * (node_size - 1) * 4 * numel // node_size
-    between = 2 * (nodes - 1) * (numel // node_size // nodes) * 260 // 256
-    assert set(sent) == {within + between}
+    packet = (numel // node_size // nodes) * 260 // 256
+    scattered = (node_size - 1) * 4 * numel // node_size
+    gathered = (node_size - 1) * nodes * (packet + -packet % 16)
+    assert set(sent) == {scattered + 2 * (nodes - 1) * packet + gathered}
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
