@@ -33,17 +33,19 @@ class Driver:
         post: Callable[[Request[Any], Task], Transfer | FromBackward],
         order: Order,
         arrivals: Arrivals | None,
+        *,
+        inline: bool = False,
     ) -> Generator[None, None, Any]:
         """Run the coroutine `program`, starting each of its communication requests with `post` and waiting for it.
 
-        When this generator runs on the backward thread, it yields instead of blocking on gradients that are not ready.
+        An `inline` call runs on the backward thread, so it yields instead of blocking on gradients that are not ready.
         """
         steps: Any = drive(program, post, order)
         waited: bool | None = None
         try:
             while True:
                 posted = steps.send(waited)
-                if arrivals is not None and order is Order.TRANSFERS_FIRST and isinstance(posted, FromBackward):
+                if inline and arrivals is not None and isinstance(posted, FromBackward):
                     while not (arrivals.there(posted.request.paths) or arrivals.broke_off):
                         yield
                 if arrivals is not None and order is Order.BY_TAG and arrivals.open and isinstance(posted, Transfer):
