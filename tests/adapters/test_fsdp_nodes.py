@@ -13,6 +13,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 
 import ptcollect as pc
 from ptcollect.reducers import shard_rows
+from ptcollect.reducers.between_shards import AllGather
 from tests.adapters.replicas import assert_close, flatten
 from tests.adapters.test_fsdp_steps import CLIPPED, build_mesh, clip, compute_gradients, run_backward, shard
 from tests.foundation.state.test_hsdp_checkpoints import read_residual, sum_gradients, transfer
@@ -176,3 +177,19 @@ def test_bfloat16_reduction_equals_the_float32_reduction_rounded_to_bfloat16(ran
             pc.attach(pipeline, model)
         results.append(flatten(run_backward(model)).bfloat16())
     assert torch.equal(*results)
+
+
+@pytest.mark.parametrize("nodes", [CONSECUTIVE, (0, 0, 0, 1, 1, 1), (0, 1, 2, 0, 1, 2), UNEQUAL], ids=str)
+def test_gathered_weights_keep_their_order_in_every_node_layout(nodes):
+    n, gather = len(nodes), pc.compress("bf16")(AllGather())
+    expected = torch.arange(n * 32.0).view(n, 32)
+    inputs = [expected * (torch.arange(n) == rank).view(n, 1) for rank in range(n)]
+    run = pc.simulate(gather, inputs, nodes=nodes)
+    assert all(torch.equal(each, expected) for each in run.trees)
+
+
+@on_ranks(4, nodes=(CONSECUTIVE, CYCLIC))
+def test_each_shard_of_the_gathered_weights_crosses_the_uplink_once(rank, n, nodes):
+    group, before = connect_nodes(nodes), pc.metrics(totals=True)["bytes_between_nodes"]
+    pc.compress("bf16")(AllGather())(torch.ones(n, 4096), group=group, donate=True)
+    assert pc.metrics(totals=True)["bytes_between_nodes"] - before == 2 * 4096
