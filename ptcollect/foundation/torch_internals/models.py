@@ -194,13 +194,13 @@ def is_ignored_by_ddp(param: Tensor) -> bool:
 
 def collect_parameter_ids(module: torch.nn.Module) -> set[int]:
     """Return the ids of all parameters of `module`, several times faster than ``parameters()`` finds them."""
-    ids, seen, unvisited = set[int](), {id(module), id(None)}, [module]
-    for each in unvisited:
-        ids.update(map(id, each._parameters.values()))
-        for child in each._modules.values():
-            if id(child) not in seen:
-                seen.add(id(child))
-                unvisited.append(child)  # type: ignore[arg-type]  # None counts as seen
+    ids, seen, level = set[int](), {id(module), id(None)}, [module]
+    while level:  # the modules at one depth
+        ids.update(map(id, [param for each in level for param in each._parameters.values()]))
+        children: list[Any] = [child for each in level if each._modules for child in each._modules.values()]
+        children_by_id = dict(zip(map(id, children), children, strict=True))
+        level = [children_by_id[key] for key in children_by_id.keys() - seen]
+        seen.update(children_by_id)
     return ids - {id(None)}
 
 

@@ -57,8 +57,8 @@ async def exchange_usage(
     for axes, shared in group_paths_by_axes(sent, paths, context.axes).items():
         names = [layout + path for layout in "ds" for path in shared]
         flags |= await any_of([*names, *extra], own_flags, context.along(axes))
-    used = frozenset(flag[1:] for flag in flags.difference(extra))
-    return Usage(used, frozenset(path for path in used if "d" + path not in flags), frozenset(flags) & {*extra})
+    used = frozenset([flag[1:] for flag in flags.difference(extra)])
+    return Usage(used, frozenset([path for path in used if "d" + path not in flags]), frozenset(flags) & {*extra})
 
 
 async def fill_missing(

@@ -25,12 +25,13 @@ async def any_of(names: Sequence[str], mine: Collection[str], context: Context) 
     def bitwise_or(a: bytes, b: bytes) -> bytes:
         return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
 
-    flags = sum(1 << i for i, name in enumerate(names) if name in mine)
+    # Binary digits, because shifting a long integer for each name would take quadratic time.
+    flags = int("".join(["1" if name in mine else "0" for name in reversed(names)]) or "0", 2)
     size = 8 * (1 + len(names) // 64)
     union = int.from_bytes(
         await allreduce_record(flags.to_bytes(size, "little"), bitwise_or, context, "flags"), "little"
     )
-    return frozenset(name for i, name in enumerate(names) if union >> i & 1)
+    return frozenset([name for name, digit in zip(names, reversed(f"{union:b}"), strict=False) if digit == "1"])
 
 
 async def are_equal(record: bytes, context: Context, stage: str) -> bool:
