@@ -42,7 +42,9 @@ def select_device(name: str, backend: str) -> tuple[torch.device, str]:
 def get_device_id(device: torch.device | str) -> torch.device | None:
     """Return the ``device_id`` of a group for `device`. Without it, nccl2 guesses a GPU from the rank."""
     device = torch.device(device)
-    return device if device.type == "cuda" else None
+    # On that release it selects the non-blocking mode, in which NCCL 2.26 can hang (pytorch#153960).
+    may_hang = torch.__version__.startswith("2.7.0")
+    return device if device.type == "cuda" and not may_hang else None
 
 
 def wait_for_ranks(device: torch.device) -> None:

@@ -7,7 +7,8 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.foundation.torch_internals import flight_recorder
-from tests.cuda.process_groups import RECORDING, run_on_gpus
+from tests.cuda.process_groups import EAGER, RECORDING, run_on_gpus
+from tests.cuda.training import assert_replicas_equal, attach_to_new_model, gather_weights, train
 
 LAGGING = RECORDING | {"STANDIN_LAG": "inf"}  # a collective stays pending until the host waits for it
 
@@ -52,3 +53,17 @@ def check_overtaken(rank, n):
 
 def test_a_gpu_collective_stays_pending_when_a_later_cpu_collective_finishes():
     run_on_gpus(1, check_overtaken, backend="cpu:gloo,cuda:nccl", environment=LAGGING)
+
+
+def check_blocking_wait(rank, n):
+    model, optimizer, handle = attach_to_new_model("plain", "recipes.diloco(2)")
+    for step in range(2):
+        dist.all_reduce(torch.ones(1, device="cuda"), async_op=True).get_future().wait()  # as DDP waits
+        train(model, optimizer, [step])
+    assert_replicas_equal(gather_weights(model))
+    handle.remove()
+
+
+def test_a_round_runs_although_blocking_wait_retires_no_collective():
+    environment = RECORDING | EAGER | {"TORCH_NCCL_BLOCKING_WAIT": "1", "STANDIN_LAG": "0"}
+    run_on_gpus(2, check_blocking_wait, environment=environment)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.events import record_event
+from ptcollect.foundation.leaves.events import has_streams, record_event
 
 BUFFER_BYTES = 32 << 20
 _ALIGNMENT = 16  # the widest dtype
@@ -80,8 +80,7 @@ def _send_batch(batch: list[_Piece]) -> None:
 
 def _can_stage(tensor: Tensor) -> bool:
     """Return whether `tensor` is on a device with streams, and has no gaps in memory."""
-    has_streams = not tensor.is_cpu and hasattr(getattr(torch, tensor.device.type, None), "Stream")
-    return has_streams and type(tensor) is Tensor and tensor.permute(_order_dims(tensor)).is_contiguous()
+    return has_streams(tensor.device) and type(tensor) is Tensor and tensor.permute(_order_dims(tensor)).is_contiguous()
 
 
 def _order_dims(tensor: Tensor) -> list[int]:

@@ -9,6 +9,12 @@ from typing import Any
 
 import torch
 
+if not hasattr(torch, "accelerator"):  # pip accepts such a prerelease of 2.6
+    raise ImportError(
+        f"ptcollect needs torch.accelerator, which torch {torch.__version__} lacks, as in NVIDIA's images 24.11 and "
+        "24.12; install torch 2.6.0 or newer, or use a newer image"
+    )
+
 
 def _find_accelerator(check_available: bool = False) -> torch.device | None:
     # torch 2.6 raises if there is no device. It also initializes the driver, which a forked child then cannot use.

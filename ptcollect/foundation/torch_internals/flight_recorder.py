@@ -7,6 +7,7 @@ does not tell which thread has entered a collective, or whether it has ended.
 from __future__ import annotations
 
 import math
+import os
 import pickle
 from collections.abc import Collection
 from contextlib import suppress
@@ -72,8 +73,12 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
         since: the earliest `time.time_ns`. An older entry may belong to a destroyed group of the same name.
         includes_host: whether to list those of gloo, and not only those that are queued on a device.
     """
-    names, known = _RECORDERS if includes_host else _DEVICE_RECORDERS, count_operations()
-    pending = []
+    names = ["gloo"] if includes_host else []
+    if (
+        not _has_blocking_wait()
+    ):  # that mode has no watchdog, so a collective stays listed unless its Work is waited for
+        names += _DEVICE_RECORDERS
+    known, pending = count_operations(), []
     for record in (record for name in names for record in _list_records(name, only_active=True)):
         thread = record.get("thread_id")  # older releases do not record it
         is_own = thread is None or int(thread) in threads or record["thread_name"].startswith(_AUTOGRAD_THREAD)
@@ -81,6 +86,11 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
         if is_own and is_current and not record["retired"]:
             pending.append(_read_entry(record))
     return pending
+
+
+def _has_blocking_wait() -> bool:
+    setting = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", os.environ.get("NCCL_BLOCKING_WAIT", ""))
+    return setting.lower() in ("1", "y", "yes", "t", "true")
 
 
 def find_last_entered() -> dict[str, int]:

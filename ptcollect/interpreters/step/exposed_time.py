@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ptcollect.foundation.leaves.events import get_current_stream, is_capturing, select_device
+from ptcollect.foundation.leaves.events import get_current_stream, has_streams, is_capturing, select_device
 from ptcollect.foundation.profiling import span
 from ptcollect.foundation.torch_internals import profiling
 from ptcollect.interpreters.step.meter import Meter, list_meters, lock
@@ -34,10 +34,10 @@ class WaitTimer:
         self._start: Any = monotonic()
         self._stream = None
         if device.type not in ("cpu", "meta"):
-            self._module: Any = getattr(torch, device.type, None)  # some devices, such as lazy, have none
             if is_capturing():  # the replays of a graph cannot be timed
                 self._start = math.nan
-            elif hasattr(self._module, "Stream"):
+            elif has_streams(device):
+                self._module: Any = getattr(torch, device.type)
                 self._stream = get_current_stream(device)
                 self._start = self._record_event()
         for each in self._meters:
