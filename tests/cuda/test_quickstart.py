@@ -56,6 +56,8 @@ def run_readme_programs(rank: int, n: int) -> list[list[float]]:
     return results
 
 
-def test_the_readmes_three_programs_average_gradients_with_triton() -> None:
-    first, second = run_on_gpus(2, run_readme_programs)  # a kernel that fails its check warns, which fails the test
-    assert first == second
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_the_readmes_three_programs_average_gradients_with_triton(nodes: int) -> None:
+    # A kernel that fails its check warns, which fails the test.
+    first, *others = run_on_gpus(2 * nodes, run_readme_programs, nodes=nodes)
+    assert all(each == first for each in others)

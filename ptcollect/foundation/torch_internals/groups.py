@@ -140,6 +140,8 @@ _BACKENDS = {
 
 def is_supported_backend(name: str) -> bool:
     """Whether a private group can use the backend `name`."""
+    if name == "xccl" and (kind := getattr(dist, _BACKENDS[name], None)) is not None:
+        return "Options" in vars(kind)  # early releases have only the options of the base class, which it rejects
     return name in _BACKENDS
 
 
@@ -313,20 +315,21 @@ def start_all_reduces(backend: Any, tensors: list[torch.Tensor], timeout: timede
     return backend.allreduce_coalesced(tensors, options)
 
 
-@contextmanager
-def group_calls(backend: Any) -> Iterator[None]:
-    """Wrap the ``with`` block in ``ncclGroupStart`` and ``ncclGroupEnd``, if `backend` supports that.
+def retains_tensors(backend: Any) -> bool:
+    """Return whether `backend` keeps the memory of an operation from being reused, and `borrow_memory` prevents that.
 
-    torch does the same when it aborts several communicators.
+    The legacy NCCL backend does so until the device has run the operation, which can be a backward pass after the
+    launch: it calls ``record_stream``, and its watchdog holds some tensors. Other allocators than torch's own reject an
+    address that they have not returned.
     """
-    can_group = hasattr(backend, "_group_start")
-    if can_group:
-        backend._group_start()
-    try:
-        yield
-    finally:
-        if can_group:
-            backend._group_end()
+    return type(backend).__name__ == _BACKENDS["nccl"] and torch.cuda.get_allocator_backend() == "native"
+
+
+def borrow_memory(tensor: torch.Tensor) -> torch.Tensor:
+    """Return an alias of `tensor` that does not own its memory, so the caller must keep `tensor` while it is in use."""
+    memory = tensor.untyped_storage()
+    storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), memory.device, memory.nbytes())
+    return tensor.new_empty(0).set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 def expects_shutdown(backend: Any) -> bool:

@@ -1,0 +1,152 @@
+"""Tests that buffers are reused at once and safely on every NCCL backend; the legacy one would delay their reuse."""
+
+import gc
+import weakref
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import ptcollect as pc
+from ptcollect.interpreters.runtime.transfers import Transfer
+from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
+from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
+from tests.cuda.process_groups import EAGER, run_on_gpus
+from tests.cuda.standins.counters import read_counters
+from tests.cuda.training import build_sgd, wrap_model
+from tests.gpu.devices import allow_aborts
+from tests.interpreters.runtime.test_garbage import TEXTS, check_garbage
+
+LAGGING = WITHOUT_LARGE_VALUES | {"STANDIN_LAG": "inf"}  # the device is a whole step behind the host
+SQRT8 = pc.chain(pc.bucketize("16MiB"), pc.compress("sqrt8"), pc.average())
+CHAIN = pc.chain(pc.bucketize("16MiB"), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
+BF16 = pc.chain(pc.bucketize("16MiB"), pc.compress("bf16"), pc.average())
+
+
+def measure_delayed_bytes(rank, n, way, pipeline):
+    """Return the most memory that is freed but not reusable at any launch of a step, over the gradient's size."""
+    with torch.device("cuda"):
+        model = nn.Sequential(*(nn.Linear(2048, 2048, bias=False) for _ in range(16)))
+        x = torch.zeros(1, 2048)
+    gradient_bytes = 4 * sum(param.numel() for param in model.parameters())
+    model = wrap_model({"direct": "plain", "hook": "ddp"}.get(way, way), model)
+    optimizer, delayed, post = build_sgd(model), [], Transfer.post
+    if way == "hook":
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+    elif way != "direct":
+        pc.attach(pipeline, model, optimizer, replicas="trust")
+
+    def post_and_measure(transfer):
+        post(transfer)
+        statistics = torch.cuda.memory_stats()
+        delayed.append(statistics["active_bytes.all.current"] - statistics["allocated_bytes.all.current"])
+
+    for _ in range(3):
+        delayed.clear()
+        with mock.patch.object(Transfer, "post", post_and_measure):
+            optimizer.zero_grad()
+            model(x).sum().backward()
+            if way == "direct":
+                pipeline([param.grad for param in model.parameters()])
+        torch.cuda.synchronize()
+        optimizer.zero_grad()
+        torch.cuda.empty_cache()
+    return max(delayed) / gradient_bytes
+
+
+@pytest.mark.parametrize(
+    ("way", "pipeline", "nodes"),
+    [("direct", CHAIN, 2), ("hook", CHAIN, 2), ("ddp", BF16, 1), ("fsdp", SQRT8, 2), ("hsdp", SQRT8, 2)],
+    ids=["direct", "hook", "ddp", "fsdp", "hsdp"],
+)
+def test_no_buffer_waits_for_the_device_before_it_is_reused(way, pipeline, nodes):
+    options = {"nodes": nodes, "environment": LAGGING, "way": way, "pipeline": pipeline}
+    assert max(run_on_gpus(2 * nodes, measure_delayed_bytes, **options)) <= 0.02
+
+
+def measure_pool(rank, n):
+    with torch.device("cuda"):
+        model = nn.Sequential(*(nn.Linear(4096, 4096, bias=False) for _ in range(64)))
+        x = torch.zeros(1, 4096)
+    model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    pc.attach("sqrt8", model, replicas="trust")
+    for _ in range(3):
+        torch.cuda.empty_cache()
+        model.zero_grad()
+        model(x).sum().backward()
+        torch.cuda.synchronize()
+    return sum(segment["total_size"] for segment in torch.cuda.memory_snapshot() if segment["stream"])
+
+
+def test_the_side_stream_reserves_a_tenth_of_4_gb_of_gradients():
+    assert 0 < max(run_on_gpus(4, measure_pool, nodes=2, environment=LAGGING)) <= 0.4e9
+
+
+def check_no_garbage(rank, n):
+    gc.freeze()  # makes the collections fast
+    for index, text in enumerate(TEXTS):
+        check_garbage(text, ("direct", "ddp", "plain")[index % 3], "cuda")
+
+
+def test_a_step_leaves_no_tensor_in_a_cycle():
+    run_on_gpus(4, check_no_garbage, nodes=2, environment=EAGER)
+
+
+def check_failure_in_flight(rank, n):
+    """Fail while another bucket's buffers are in use. Then reuse all memory, which the stand-ins check for races."""
+    pipeline = pc.chain(pc.bucketize("4KiB"), pc.shard(), pc.ring_reduce())
+    tree = [torch.full((1024,), float(rank), device="cuda") for _ in range(4)]
+    pipeline(tree)
+    torch.cuda.synchronize()
+    allow_aborts()
+    start, close, launches, held = StreamOrderedTransport.start_collective, StreamOrderedTransport.close, [], []
+
+    def fail_second_launch(transport, kind, out, given):
+        if launches:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        launches.append(weakref.ref(out.untyped_storage()))
+        return start(transport, kind, out, given)
+
+    def note_and_close(transport):
+        held.append(launches[0]() is not None)
+        close(transport)
+
+    with (
+        mock.patch.multiple(StreamOrderedTransport, start_collective=fail_second_launch, close=note_and_close),
+        pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory"),
+    ):
+        pipeline(tree)
+    assert any(held)
+    gc.collect()
+    assert launches[0]() is None
+    torch.distributed.barrier(device_ids=[rank])
+    assert all(leaf.eq(1.5).all() for leaf in pipeline(tree))
+
+
+def test_a_failed_call_keeps_the_buffers_in_flight_until_the_abort():
+    run_on_gpus(4, check_failure_in_flight, nodes=2, environment=EAGER)
+
+
+def check_aborts(rank, n):
+    pipeline, x, start = pc.parse("sqrt8"), torch.ones(4096, device="cuda"), StreamOrderedTransport.start_collective
+    pipeline(x)
+    torch.cuda.synchronize()
+    allow_aborts()
+
+    def fail_between_nodes(transport, kind, *tensors):
+        if rank == 3 and kind == "all_to_all":
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return start(transport, kind, *tensors)
+
+    with (
+        mock.patch.object(StreamOrderedTransport, "start_collective", fail_between_nodes),
+        pytest.raises(torch.OutOfMemoryError if rank == 3 else pc.PeerLostError, match="CUDA out of memory"),
+    ):
+        pipeline(x)
+    torch.distributed.barrier(device_ids=[rank])
+    assert read_counters()["nccl aborts"] == 2
+
+
+def test_each_communicator_is_aborted_once_although_an_abort_waits_for_the_other():
+    run_on_gpus(4, check_aborts, nodes=2, environment=EAGER | {"STANDIN_ABORT_WAITS": "1"})

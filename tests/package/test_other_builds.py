@@ -1,0 +1,57 @@
+"""Tests of builds of torch that CI cannot install: Apple's, NVIDIA's prereleases, early XCCL, and 2.7.0."""
+
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.torch_version import TorchVersion
+
+from ptcollect.foundation.leaves import events
+from ptcollect.foundation.torch_internals import groups
+from ptcollect.interpreters.runtime.streams import SideStreams
+from ptcollect.interpreters.step.exposed_time import WaitTimer
+from ptcollect.interpreters.step.meter import Meter
+from ptcollect.measure.devices import get_device_id
+from tests.support import scripts
+
+MPS = torch.device("mps", 0)
+WITHOUT_ACCELERATOR = """
+import torch
+del torch.accelerator
+try:
+    import ptcollect
+except ImportError as error:
+    print(error)
+"""
+
+
+def test_mps_gets_no_streams_although_torch_2_16_has_their_class():
+    meter, stream = Meter(), object()
+    with (
+        mock.patch.multiple(torch.mps, create=True, Stream=object, current_stream=lambda: None),
+        mock.patch.object(torch.accelerator, "current_stream", return_value=stream),
+    ):
+        WaitTimer(meter, MPS).stop()
+        assert SideStreams().select([MPS]) == []
+        assert events.get_current_stream(MPS) is stream
+        assert events.has_streams(torch.device("cuda", 0))
+    assert 0 <= meter.seconds_exposed < 100  # by the host's clock
+
+
+def test_a_prerelease_without_torch_accelerator_gets_an_error_that_names_it():
+    assert "needs torch.accelerator" in scripts.run("-c", WITHOUT_ACCELERATOR)
+
+
+@pytest.mark.parametrize("has_options", [False, True])
+def test_xccl_without_options_of_its_own_falls_back_to_the_host(has_options):
+    base = type("Backend", (), {"Options": object})
+    xccl = type("ProcessGroupXCCL", (base,), {"Options": object} if has_options else {})
+    with mock.patch.object(dist, "ProcessGroupXCCL", xccl, create=True):
+        assert groups.is_supported_backend("xccl") == has_options
+
+
+@pytest.mark.parametrize(("version", "is_passed"), [("2.6.0+cu124", True), ("2.7.0+cu126", False), ("2.7.1", True)])
+def test_the_commands_pass_no_device_id_where_it_can_hang_nccl(version, is_passed):
+    with mock.patch.object(torch, "__version__", TorchVersion(version)):
+        assert get_device_id("cuda:1") == (torch.device("cuda", 1) if is_passed else None)
