@@ -17,19 +17,18 @@ import torch
 import ptcollect as pc
 from benchmarks import ROOT
 from benchmarks.report.ranks import PartError
-from ptcollect.kernels.dispatch import describe_kernels
 
 _PREFIXES = ("NCCL_", "TORCH_NCCL_", "PTCOLLECT_", "PYTORCH_", "CUDA_VISIBLE_DEVICES")
 
 
 def describe_environment(device_type: str) -> str:
+    """Describe the machine. This launches nothing, because a context would take memory from the rank on GPU 0."""
     revision = _read_output("git", "-C", str(ROOT), "describe", "--always", "--dirty") or "unknown"
     cpu = re.search(r"Model name:\s*(.+)", _read_output("lscpu"))
     lines = [
         f"ptcollect {pc.__version__}, revision {revision}",
         f"Python {platform.python_version()}, torch {torch.__version__}, {platform.platform()}",
         f"CPU: {cpu[1] if cpu else platform.machine()}, {os.cpu_count()} logical cores",
-        f"Available kernels: {describe_kernels(torch.device(device_type))}",
     ]
     if Path("/dev/shm").is_dir():
         lines.append(f"/dev/shm: {shutil.disk_usage('/dev/shm').free / 1e9:.2f} GB free")

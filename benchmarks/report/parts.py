@@ -6,6 +6,7 @@ import contextlib
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -18,6 +19,8 @@ from benchmarks.report.measurements import measure_rates, measure_steps
 from benchmarks.report.prediction import predict_steps
 from benchmarks.report.ranks import PartError, Ranks
 from benchmarks.report.results import Comparison, Results, format_rates, format_report, format_seconds, summarize_error
+from benchmarks.report.workload import Workload
+from ptcollect.kernels.dispatch import describe_kernels
 
 
 class Report:
@@ -34,6 +37,7 @@ class Report:
         for comparison in results.comparisons:
             with contextlib.closing(Ranks(comparison.layout, self.timeout)) as ranks:
                 if comparison.layout.nodes == 1:
+                    self._check_kernels(ranks)
                     self._predict_steps(ranks, comparison)
                 self._compare_contenders(ranks, comparison)
         if tests:
@@ -42,9 +46,16 @@ class Report:
         results.is_complete = True
         self._write_file()
 
+    def _check_kernels(self, ranks: Ranks) -> None:
+        with self._record_part("start of the ranks"):
+            kernels = self._run_on(ranks, describe_kernels)
+            self.results.environment = f"{self.results.environment or ''}\nAvailable kernels: {kernels}"
+            if kernels.startswith("eager"):
+                self.results.notes.append(f"**Codecs run in {kernels}, so they are much slower than they can be.**")
+
     def _predict_steps(self, ranks: Ranks, comparison: Comparison) -> None:
         results = self.results
-        with self._record_part("start of the ranks, and bandwidths"):
+        with self._record_part("bandwidths"):
             results.rates = self._run_on(ranks, measure_rates)
             self._show(f"  {format_rates(results.rates)}")
         with self._record_part("step without synchronization"):
@@ -57,13 +68,28 @@ class Report:
                 comparison.predictions = self._run_on(ranks, predict)
 
     def _compare_contenders(self, ranks: Ranks, comparison: Comparison) -> None:
-        for name, contender in self.results.contenders.items():
-            with self._record_part(contender.title + (" on two nodes" if ranks.layout.nodes > 1 else "")):
-                steps = self._run_on(ranks, partial(measure_steps, self.results.workload, contender))
-                comparison.steps[name] = steps
-                self._show(f"  {format_seconds(steps.seconds)} ms, relative error {steps.check.error:.2g}")
-                if problem := steps.check.find_problem(contender.max_error):
-                    raise PartError(problem)
+        """Time half of the steps in order and half in reverse, so that a GPU that heats up favors no contender."""
+        workload, contenders = self.results.workload, self.results.contenders
+        first_half = replace(workload, repetitions=(workload.repetitions + 1) // 2)
+        second_half = replace(workload, repetitions=workload.repetitions // 2)
+        place = " on two nodes" if ranks.layout.nodes > 1 else ""
+        passed = []
+        for name, contender in contenders.items():
+            with self._record_part(contender.title + place):
+                self._time_contender(ranks, comparison, name, first_half)
+                passed.append(name)
+        for name in reversed(passed) if second_half.repetitions else ():
+            with self._record_part(f"{contenders[name].title}{place}, again"):
+                self._time_contender(ranks, comparison, name, second_half)
+
+    def _time_contender(self, ranks: Ranks, comparison: Comparison, name: str, workload: Workload) -> None:
+        contender = self.results.contenders[name]
+        steps = self._run_on(ranks, partial(measure_steps, workload, contender))
+        self._show(f"  {format_seconds(steps.seconds)} ms, relative error {steps.check.error:.2g}")
+        earlier_seconds = comparison.steps[name].seconds if name in comparison.steps else []
+        comparison.steps[name] = replace(steps, seconds=earlier_seconds + steps.seconds)
+        if problem := steps.check.find_problem(contender.max_error):
+            raise PartError(problem)
 
     def _run_on(self, ranks: Ranks, part: Callable[[torch.device], Any]) -> Any:
         answer = ranks.run(part, self.timeout)

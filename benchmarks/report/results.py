@@ -79,7 +79,8 @@ def _list_summary(results: Results) -> Iterator[str]:
     yield (
         f"The model is {workload.size}, with {workload.count_params():,} float32 parameters. It trains {precision} "
         f"with AdamW, on {math.prod(workload.batch_shape):,} tokens per rank and step.\n"
-        f"Times are medians of {workload.repetitions} steps with their ranges, after {WARMUP} warm-up steps."
+        f"Times are medians of {workload.repetitions} steps with their ranges, after {WARMUP} warm-up steps.\n"
+        "The contenders take half of their steps in the order of the table, and half in reverse."
     )
     facts = list(results.notes)
     if results.compute:

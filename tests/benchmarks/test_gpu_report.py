@@ -59,6 +59,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     options = f"--device cpu --size tiny --tokens 32 --repetitions 2 --contenders {names} --output"
     monkeypatch.setattr(sys, "argv", ["gpu_report", *options.split(), str(output)])
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
+    monkeypatch.setenv("PTCOLLECT_KERNELS", "0")
     with mock.patch.object(type(output), "write_text", autospec=True, side_effect=type(output).write_text) as write:
         assert main() == 1
 
@@ -77,7 +78,11 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     drafts = [call.args[1] for call in write.call_args_list]
     assert any("has not finished" in each and "| plain DDP" in each and "| enlarge" not in each for each in drafts)
     assert "has not finished" not in report
-    assert re.search(r"(?s)\] plain DDP \.\.\..*\] +FAILED.*\| plain DDP", capsys.readouterr().out)
+    printed = capsys.readouterr().out
+    assert re.search(r"(?s)\] plain DDP \.\.\..*\] +FAILED.*\| plain DDP", printed)
+    repeated = [CONTENDERS[name].title for name in ("sqrt4", "readme", "stock_bf16", "ddp")]
+    assert re.findall(r"\] (.*), again \.\.\.", printed) == repeated
+    assert "**Codecs run in eager PyTorch (PTCOLLECT_KERNELS" in report
 
 
 def print_and_return(device):

@@ -9,6 +9,8 @@ from tests.support.scripts import output_of, start
 SCRIPT = """
 import sys
 
+import torch
+
 sys.modules.update(dict.fromkeys(["matplotlib", "pytest", "rich", "transformers", "typer"]))
 
 from benchmarks.__main__ import main
@@ -16,7 +18,10 @@ from ptcollect.measure import collectives
 
 collectives.DEVICE_BUCKET = 1 << 20  # the stand-ins are slow
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    finally:
+        print("The parent has a context:", torch._C._cuda_hasPrimaryContext(0))
 """
 
 
@@ -28,7 +33,9 @@ def test_the_report_checks_and_predicts_the_readmes_chain_on_triton(tmp_path):
     printed = output_of(process, seconds=300)
     assert process.returncode == 0, printed
     assert "All parts ran, and all gradients passed their check." in printed
+    assert "The parent has a context: False" in printed
     report = output.read_text()
+    assert "Available kernels: fused Triton kernels" in report
     assert "Warning" not in report
     figures, (verdict, error, _, is_equal, kernels) = read_rows(report, "the README's chain")
     assert len(figures) == 8
