@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, dist]
+        target: [test-all, test-cuda-oldest, dist]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

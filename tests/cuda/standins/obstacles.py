@@ -34,8 +34,9 @@ def find_torch_obstacle() -> str:
     """Return the reason why the installed torch cannot run on the emulated GPUs, or an empty string."""
     import torch
 
-    if not (torch.version.cuda or "").startswith("13."):
-        return f"they need torch built for CUDA 13, and pip installed {torch.__version__}"
+    toolkit = "12" if torch.__version__ < "2.7" else "13"  # PyPI's default
+    if not (torch.version.cuda or "").startswith(f"{toolkit}."):
+        return f"they need torch built for CUDA {toolkit}, and pip installed {torch.__version__}"
     if not importlib.util.find_spec("triton"):
         return f"they need Triton, and pip installed torch {torch.__version__} without it"
     return ""
