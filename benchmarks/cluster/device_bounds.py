@@ -17,6 +17,8 @@ LATE, STEP, PCIE_STEP = "late_share", "step", "pcie_step"
 QUANTITIES = {
     STEP: "predicted step on A100s over stock's, without the host's time",
     PCIE_STEP: "the same on 4090s at 4 GB/s",
+    "A100/25": "the same on A100s at 25 Gbit/s",
+    "4090/25": "the same on nodes of 4090s at 25 Gbit/s",
     "triton": "Triton launches over those of average",
     LATE: "share of the uplink's bytes launched after backward",
     "rest": "memory at rest above stock",
@@ -46,15 +48,15 @@ class DeviceLimit(NamedTuple):
         baseline = self.case._replace(line=self.baseline or stock, weights=None)
         if self.quantity == LATE:  # stock's share is the same for every dtype, so one recording serves
             limit *= self._measure_case(baseline._replace(param_dtype=torch.float32), record)
-        elif self.quantity in (STEP, PCIE_STEP, "triton"):
+        elif self.quantity in (STEP, PCIE_STEP, "triton", *MACHINES):
             value /= self._measure_case(baseline, record)
         elif self.quantity in ("rest", "peak", "moved"):
             value -= self._measure_case(baseline, record)
         return Bound(str(self), value, limit)
 
     def _measure_case(self, case: Case, record: Callable[[Case], list[Entry]]) -> float:
-        if self.quantity == STEP:
-            return predict_step(record(case), MACHINES["A100"], TOKENS[case.model])
+        if self.quantity in (STEP, *MACHINES):
+            return predict_step(record(case), MACHINES.get(self.quantity, MACHINES["A100"]), TOKENS[case.model])
         if self.quantity == PCIE_STEP:
             return predict_on_pcie(record(case), case.node_size, 4e9)
         return getattr(count_step(record(case), case), self.quantity)
@@ -77,6 +79,8 @@ README_CHAIN = 'chain(bucketize(), shard(), compress("sqrt8"), {}())'
 README_REDUCERS = ("all_to_all_avg", "ring_reduce")
 README_STEPS = {2: 1.02, 8: 0.88}
 """The limit of `STEP` for each number of nodes."""
+README_PCIE_STEP = 0.93
+"""The limit on two nodes of four 4090s."""
 PCIE_SQRT8, PCIE_SQRT4 = (Case("llama1b", "ddp", line, 1, 4, torch.bfloat16) for line in ("sqrt8", "sqrt4"))
 PCIE_LORA = Case("llama8b+lora", "fsdp", "sqrt8", 1, 4, torch.bfloat16, weights="sqrt8")
 LIMITS = (
@@ -113,6 +117,15 @@ LIMITS = (
         for nodes, step in README_STEPS.items()
         for reducer in README_REDUCERS
         for quantity, limit in ((STEP, step), ("peak", 0.05))
+    ),
+    *(
+        DeviceLimit(Case("llama1b", "readme", README_CHAIN.format(reducer), *layout), quantity, limit, STOCK_BF16)
+        for reducer in README_REDUCERS
+        for layout, quantity, limit in (
+            ((8, 8), "A100/25", 0.54),
+            ((2, 4), "4090/25", README_PCIE_STEP),
+            ((2, 4), "peak", 0.09),  # 0.45 GB
+        )
     ),
     DeviceLimit(Case("llama1b", "hsdp", README_CHAIN.format("all_to_all_avg")), LATE, 1.2),
     DeviceLimit(PCIE_SQRT8, PCIE_STEP, 0.575),

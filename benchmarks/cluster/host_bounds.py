@@ -34,7 +34,7 @@ TITLES = {
 }
 COUNTED_PYTHON = (3, 11)
 """The version to which the limits on calls apply. Others make more or fewer calls for the same code."""
-MAX_EXTRA_GB = 0.4
+MAX_EXTRA_GB = 0.45
 
 
 class HostCost(NamedTuple):

@@ -29,7 +29,7 @@ from benchmarks.harness.hooks import average_gradients, wrap_in_ddp
 from benchmarks.harness.model_shapes import MODELS, Shapes, build_skeleton
 
 ALONE, STOCK, STOCK_BF16 = "alone", "stock", "stock bf16"
-WRAPPERS = ("ddp", "hook", "readme", "attach", "loop", "hsdp", "fsdp")
+WRAPPERS = ("ddp", "hook", "readme", "attach", "loop", "plain", "hsdp", "fsdp")
 STEPS = 3  # the last is warm, and in it the ranks compare neither the order of their buckets nor their replicas
 
 
@@ -39,7 +39,8 @@ class Case(NamedTuple):
     wrapper: str
     """One of `WRAPPERS`. ``hook`` is DDP with `as_ddp_hook`; ``readme`` also has DDP's default options, and always
     passes the model to the hook. ``attach`` is ``ddp`` with DDP's default options. ``loop`` calls the pipeline on the
-    gradients of a plain module. ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
+    gradients of a plain module, and ``plain`` attaches it to one. ``hsdp`` shards within a node, ``fsdp`` over all
+    ranks."""
     line: str
     """`ALONE` (one GPU, or one node under FSDP2), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
     `` weighted`` also gets ``weight=``, and one that ends in `` clamped`` a custom stage after its reducer."""
@@ -66,7 +67,7 @@ class Case(NamedTuple):
     @property
     def is_plain(self) -> bool:
         """Whether the model runs without DDP or HSDP, so that backward averages nothing between replicas."""
-        return self.line == ALONE or (self.wrapper == "loop" and self.line not in (STOCK, STOCK_BF16))
+        return self.line == ALONE or (self.wrapper in ("loop", "plain") and self.line not in (STOCK, STOCK_BF16))
 
     @property
     def shards(self) -> int:
@@ -135,7 +136,7 @@ def _record_here(library: Path, case: Case, counts_calls: bool) -> list[Entry]:
     params, loop_pipeline = {path: param for path, param in model.named_parameters() if param.requires_grad}, None
     if case.line not in (ALONE, STOCK, STOCK_BF16):
         if case.wrapper == "loop":
-            loop_pipeline = pc.parse(case.line)
+            loop_pipeline = _build_pipeline(case.line)
         else:
             _attach_line(model, optimizer, case)
     # FSDP2 reduces a unit when its input has a gradient. DDP's hook would take that for a sign of discarded passes.
@@ -220,11 +221,13 @@ def _wrap_in_ddp(model: Layers, case: Case) -> nn.Module:
     return ddp
 
 
+def _build_pipeline(line: str) -> pc.Pipeline:
+    pipeline = pc.parse(line.removesuffix(" weighted").removesuffix(" clamped"))
+    return pc.chain(pipeline, pc.stateless(_clamp_leaves)) if line.endswith(" clamped") else pipeline
+
+
 def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case) -> None:
-    text = case.line.removesuffix(" weighted").removesuffix(" clamped")
-    pipeline = pc.parse(text)
-    if case.line.endswith(" clamped"):
-        pipeline = pc.chain(pipeline, pc.stateless(_clamp_leaves))
+    pipeline = _build_pipeline(case.line)
     if case.wrapper in ("hook", "readme"):
         module = model if pipeline.stateful or case.wrapper == "readme" else None
         model.register_comm_hook(None, pc.as_ddp_hook(pipeline, module))
@@ -232,7 +235,7 @@ def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case)
     options = {"weights": case.weights}
     if case.line.endswith(" weighted"):
         options["weight"] = lambda: 1000 + dist.get_rank()
-    if "diloco" in text and case.wrapper in ("ddp", "attach") and case.nodes > 1:
+    if "diloco" in case.line and case.wrapper in ("ddp", "attach") and case.nodes > 1:
         # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
         group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
         sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group

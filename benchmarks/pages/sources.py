@@ -31,6 +31,7 @@ ON_MAIN_PAGE = (
     Source("Predicted step times", "predicted_steps --save"),
     Source("The host's time", "host_time --save"),
     Source("One machine without NVLink", "one_machine --save"),
+    Source("Nodes without NVLink", "pcie_nodes --save"),
     Source("The README's chain", "readme_chain --save"),
     Source("The README's programs", "finetune_readme --save"),
     Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),

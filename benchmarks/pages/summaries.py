@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.cluster import finetune_readme, host_time, one_machine, readme_chain
+from benchmarks.cluster import finetune_readme, host_time, one_machine, pcie_nodes, readme_chain
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence import finetune_smol, further_steps
@@ -174,6 +174,7 @@ SUMMARIES = {
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
+    "pcie_nodes": lambda: pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]),
     "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
     "readme_chain": lambda: readme_chain.format_steps(read_results("readme_chain")["steps"]["rows"]),
     "host_time": lambda: host_time.format_costs(read_results("host_time")["costs"]["jobs"]),

@@ -49,6 +49,15 @@ class Load:
     fused_bytes: int = 0
     """The size of the packets of what is encoded with a residual by a codec that has kernels."""
     traffic: Traffic = field(default_factory=Traffic)
+    has_local_rounds: bool = False
+    """Whether some rounds stay within the node, as the sum before a reduction between nodes does."""
+    has_all_reduce: bool = False
+    """Whether the backend's all-reduce runs, which uses both links at once."""
+
+    @property
+    def alternates_links(self) -> bool:
+        """Whether a bucket uses the links within and between nodes in turn, and not at the same time."""
+        return self.has_local_rounds and not self.has_all_reduce
 
 
 def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, check: str) -> Load:
@@ -99,6 +108,7 @@ class _CountingRank(OneRank):
 
         The latency is that of a tree all-reduce. With more than two nodes, the traffic is that of a ring all-reduce.
         """
+        self.load.has_all_reduce = True
         node_size, nodes = len(comm.within_node), len(comm.nodes)
         part, hops = request.tensor.nbytes / node_size, 2 * math.ceil(math.log2(nodes))
         within = Round((), tuple(range(1, node_size)), round(part), is_local=True)
@@ -110,6 +120,7 @@ class _CountingRank(OneRank):
         self, axis: Any, offsets: Sequence[int], size: int, times: int = 1, *, is_local: bool = False
     ) -> float:
         busy, waits, latencies = self.load.link_seconds, self.load.latency_seconds, {}
+        self.load.has_local_rounds |= is_local
         for offset in offsets:
             way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
             busy[way.port] = busy.get(way.port, 0.0) + times * (way.port_overhead + size * way.port_seconds_per_byte)

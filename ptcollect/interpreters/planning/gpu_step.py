@@ -78,13 +78,16 @@ def estimate_embedding_share(params: int) -> float:
 def predict_waits(load: Load, pass_seconds: float, embedding_share: float) -> dict[str, float]:
     """Return the exposed transfer and host launch times, which a forward or backward pass does not overlap.
 
-    The links within and between nodes work at the same time. Backward has no gradient to send until it has passed the
-    output layer, which is as large as the embedding. The embedding's own gradient is ready only when backward ends.
+    Backward has no gradient to send until it has passed the output layer, which is as large as the embedding. The
+    embedding's own gradient is ready only when backward ends.
     FSDP2's forward is the mirror image: it waits for the embedding, and gathers nothing during the output layer.
     """
-    transfer = max(load.link_seconds.values(), default=0.0)
+    within, uplink = load.link_seconds.get("rank", 0.0), load.link_seconds.get("uplink", 0.0)
+    transfer = unoverlapped = max(load.link_seconds.values(), default=0.0)
+    if load.alternates_links:  # only the all-gather between the nodes overlaps the next bucket's sum within them
+        transfer, unoverlapped = uplink / 2 + max(within, uplink / 2), within + uplink
     overlap = pass_seconds if load.starts_early else 0.0
-    exposed = max(embedding_share * transfer, transfer - (1 - embedding_share) * overlap)
+    exposed = max(embedding_share * unoverlapped, transfer - (1 - embedding_share) * overlap)
     return {"transfer": exposed, "host": max(load.host_seconds - overlap - exposed, 0.0)}
 
 
