@@ -226,7 +226,8 @@ class BlockCodec(Placing):
         return packet[:head].view(self.scale_dtype), parts(packet[head:], span)
 
     def wire_bytes(self, numel: int) -> int:
-        return self._head_bytes(numel) + packed_bytes(numel, self.bits)
+        code_bytes = numel if self.bits == 8 else packed_bytes(numel, self.bits)  # this runs for every message
+        return self._head_bytes(numel) + code_bytes
 
     def _head_bytes(self, numel: int) -> int:
         return self.scale_dtype.itemsize * -(-numel // self.block)

@@ -34,15 +34,18 @@ class ResultPackets:
         """The number of elements in each packet; empty if the reducer decodes its result."""
         self.is_stack = False
         """Whether the packets of all shards are decoded together, as the rows of one matrix."""
+        self._nbytes = 0
         self._packets: dict[int, Tensor] = {}  # by the position of their first element
 
     def accept(self, codec: Codec, widths: Sequence[int], *, in_stream: bool) -> bool:
         """Return whether to keep a result that consists of packets of `widths` elements, in this order."""
         if sum(widths) != self._numel:  # the reducer has padded the shard
             return False
-        if sum([count_aligned_bytes(codec, width) for width in widths]) >= self._decoded_bytes:
+        bytes_by_width = {width: count_aligned_bytes(codec, width) for width in set(widths)}
+        self._nbytes = sum([bytes_by_width[width] for width in widths])
+        if self._nbytes >= self._decoded_bytes:
             return False
-        is_stack = in_stream and len(set(widths)) == 1 and can_join_packets(codec, widths[0])
+        is_stack = in_stream and len(bytes_by_width) == 1 and can_join_packets(codec, widths[0])
         if in_stream and not is_stack and (not has_gpu_kernel(codec) or self._shards * len(widths) > _MAX_LAUNCHES):
             return False
         self.codec, self.widths, self.is_stack = codec, list(widths), is_stack
@@ -54,11 +57,9 @@ class ResultPackets:
 
     def join(self, device: torch.device) -> Tensor:
         """Release the packets, and return them as one message, each padded to `count_aligned_bytes`."""
-        codec, kept = self.codec, self._packets
-        self._packets = {}
+        kept, self._packets = self._packets, {}
         if device.type == "meta":  # `plan` does not run the reducer for every bucket
-            size = sum([count_aligned_bytes(codec, width) for width in self.widths])
-            return torch.empty(size, dtype=torch.uint8, device=device)
+            return torch.empty(self._nbytes, dtype=torch.uint8, device=device)
         packets = [kept[start] for start in sorted(kept)]
         if len(packets) == 1:
             rows = packets[0].view(len(self.widths), -1)
