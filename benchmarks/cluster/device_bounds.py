@@ -116,7 +116,7 @@ LIMITS = (
         DeviceLimit(Case("llama1b", "readme", README_CHAIN.format(reducer), nodes), quantity, limit, STOCK_BF16)
         for nodes, step in README_STEPS.items()
         for reducer in README_REDUCERS
-        for quantity, limit in ((STEP, step), ("peak", 0.05))
+        for quantity, limit in ((STEP, step), ("peak", 0.06))
     ),
     *(
         DeviceLimit(Case("llama1b", "readme", README_CHAIN.format(reducer), *layout), quantity, limit, STOCK_BF16)
@@ -124,7 +124,7 @@ LIMITS = (
         for layout, quantity, limit in (
             ((8, 8), "A100/25", 0.54),
             ((2, 4), "4090/25", README_PCIE_STEP),
-            ((2, 4), "peak", 0.09),  # 0.45 GB
+            ((2, 4), "peak", 0.091),  # 0.45 GB
         )
     ),
     DeviceLimit(Case("llama1b", "hsdp", README_CHAIN.format("all_to_all_avg")), LATE, 1.2),

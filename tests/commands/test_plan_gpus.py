@@ -57,8 +57,10 @@ def test_low_rank_and_diloco_transfers_do_not_overlap_compute(run):
     assert long["chain(diloco(10), bucketize(), average())"]["stages"]["transfer"] == close(0.384 / 10)
 
 
-@pytest.mark.parametrize(("inside", "seconds"), [("10GB/s", INT8_BYTES / 1e9), ("1GB/s", 0.75 * (0.384 + 0.0975))])
-def test_the_slower_of_the_intra_and_inter_node_links_sets_the_transfer_time(run, inside, seconds):
+@pytest.mark.parametrize(
+    ("inside", "seconds"), [("10GB/s", INT8_BYTES / 1e9), ("1GB/s", 0.75 * (0.384 + 0.0975) + INT8_BYTES / 2e9)]
+)
+def test_the_link_within_a_node_overlaps_at_most_half_of_the_transfer_between_nodes(run, inside, seconds):
     rows, _ = run(*NODES, "--inside-bandwidth", inside, "--pipelines", "int8")
     assert rows["int8"]["stages"]["transfer"] == close(seconds)
 
@@ -260,9 +262,9 @@ def test_stock_pytorch_is_recommended_when_the_speedup_is_small(run, wrapper, co
 
 
 def test_advice_for_a_clear_speedup_gives_the_attach_call_and_convergence_caveats(run):
-    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 334 ms against 365
+    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 335 ms against 365
     # Two residuals of 96 MB, and two buckets of 128 MiB.
-    assert "use int8: 0.91 of the stock step time, and 460.4 MB more memory" in output
+    assert "use int8: 0.92 of the stock step time, and 460.4 MB more memory" in output
     assert "\n  pc.attach('int8', model, optimizer)" in output
     assert "may need more steps: low_rank\n" in output
     assert "local steps change the optimization: diloco\n" in output
