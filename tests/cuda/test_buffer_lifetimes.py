@@ -6,17 +6,20 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals import groups
 from ptcollect.interpreters.runtime.transfers import Transfer
 from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
-from tests.cuda.process_groups import EAGER, run_on_gpus
+from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import build_sgd, wrap_model
 from tests.gpu.devices import allow_aborts
 from tests.interpreters.runtime.test_garbage import TEXTS, check_garbage
+from tests.support.ranks import GROUP_TIMEOUT
 
 LAGGING = WITHOUT_LARGE_VALUES | {"STANDIN_LAG": "inf"}  # the device is a whole step behind the host
 SQRT8 = pc.chain(pc.bucketize("16MiB"), pc.compress("sqrt8"), pc.average())
@@ -100,32 +103,53 @@ def check_failure_in_flight(rank, n):
     pipeline(tree)
     torch.cuda.synchronize()
     allow_aborts()
-    start, close, launches, held = StreamOrderedTransport.start_collective, StreamOrderedTransport.close, [], []
+    start, launches = StreamOrderedTransport.start_collective, []
 
-    def fail_second_launch(transport, kind, out, given):
-        if launches:
+    def fail_second_launch(transport, kind, *tensors):
+        launches.append(kind)
+        if len(launches) == 2:
             raise torch.OutOfMemoryError("CUDA out of memory")
-        launches.append(weakref.ref(out.untyped_storage()))
-        return start(transport, kind, out, given)
-
-    def note_and_close(transport):
-        held.append(launches[0]() is not None)
-        close(transport)
+        return start(transport, kind, *tensors)
 
     with (
-        mock.patch.multiple(StreamOrderedTransport, start_collective=fail_second_launch, close=note_and_close),
-        pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory"),
+        mock.patch.object(StreamOrderedTransport, "start_collective", fail_second_launch),
+        pytest.raises((torch.OutOfMemoryError, pc.PeerLostError), match="CUDA out of memory"),
     ):
         pipeline(tree)
-    assert any(held)
     gc.collect()
-    assert launches[0]() is None
-    torch.distributed.barrier(device_ids=[rank])
+    dist.barrier(device_ids=[rank])
     assert all(leaf.eq(1.5).all() for leaf in pipeline(tree))
 
 
-def test_a_failed_call_keeps_the_buffers_in_flight_until_the_abort():
+def test_the_buffers_of_a_failed_call_are_reused_without_a_race():
     run_on_gpus(4, check_failure_in_flight, nodes=2, environment=EAGER)
+
+
+def check_holding(rank, n):
+    device, store = torch.device("cuda", rank), dist.PrefixStore("holding", groups.get_store(dist.group.WORLD))
+    backend = groups.connect_device("nccl", store, rank, n, GROUP_TIMEOUT, device, dist.group.WORLD)
+    transport = StreamOrderedTransport("nccl", backend, device, GROUP_TIMEOUT)
+
+    def launch():
+        given = torch.ones(4, device=device)
+        operations = transport.start_collective("all_gather", torch.empty(4 * n, device=device), given)
+        return operations, weakref.ref(given.untyped_storage())
+
+    (operation,), waited = launch()
+    assert waited() is not None
+    operation.wait()
+    assert waited() is None
+    abandoned = launch()[1]
+    assert abandoned() is not None
+    torch.cuda.synchronize()
+    dist.barrier(device_ids=[rank])
+    transport.close()
+    assert abandoned() is None
+
+
+@pytest.mark.skipif(not HAS_LEGACY_NCCL, reason="nccl2 holds the tensors itself")
+def test_the_transport_holds_tensors_until_their_wait_or_the_abort():
+    run_on_gpus(2, check_holding)
 
 
 def check_aborts(rank, n):
@@ -144,7 +168,7 @@ def check_aborts(rank, n):
         pytest.raises(torch.OutOfMemoryError if rank == 3 else pc.PeerLostError, match="CUDA out of memory"),
     ):
         pipeline(x)
-    torch.distributed.barrier(device_ids=[rank])
+    dist.barrier(device_ids=[rank])
     assert read_counters()["nccl aborts"] == 2
 
 

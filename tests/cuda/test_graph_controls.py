@@ -39,9 +39,14 @@ def test_a_replay_repeats_operators_and_collectives_on_new_values_but_no_python(
 def check_triton(rank, n):
     codec, x = codecs.bf16(), torch.zeros(64, device="cuda")
     codec.encode(x, KEY)  # checks the kernel
-    operators = read_counters()["operators"]
-    graph, packet = capture_graph(lambda: codec.encode(x, KEY))
-    assert read_counters()["operators"] == operators  # so Triton has done all the work
+
+    def encode():
+        operators = read_counters()["operators"]  # torch 2.6 runs some when a capture begins
+        packet = codec.encode(x, KEY)
+        assert read_counters()["operators"] == operators  # so Triton has done all the work
+        return packet
+
+    graph, packet = capture_graph(encode)
     values = torch.linspace(-3, 3, 64)
     x.copy_(values)
     graph.replay()

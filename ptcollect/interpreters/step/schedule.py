@@ -31,8 +31,9 @@ class Order(enum.Enum):
     OLDEST_FIRST = enum.auto()
     TRANSFERS_FIRST = enum.auto()
     """The oldest transfer, before any wait for backward. Where waiting only orders streams, all rounds of a bucket are
-    then launched at once. Only a transfer that `overlaps_next` lets the next bucket start first, and is waited for
-    after that one's first launch. This too is a function of the program alone."""
+    then launched at once; elsewhere, a bucket is sent while backward computes the next. Only a transfer that
+    `overlaps_next` lets the next bucket start first, and is waited for after that one's first launch. This too is a
+    function of the program alone, but all ranks must use it."""
     BY_TAG = enum.auto()
     """The oldest transfer too, but tasks whose gradients have arrived come first."""
 
