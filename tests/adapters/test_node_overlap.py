@@ -69,6 +69,25 @@ def test_most_bytes_leave_the_node_before_the_last_gradient(rank, n, way, name):
     assert shares[0] >= 0.85
 
 
+@on_ranks(4)
+def test_leaves_without_buckets_cross_the_uplink_together(rank, n):
+    pipeline, events = pc.chain(pc.shard(), pc.all_to_all_avg()), []
+
+    def note(method):
+        def run_and_note(transfer):
+            if transfer.request.about.stage == "all_to_all_avg":
+                events.append(1 if method.__name__ == "post" else -1)
+            return method(transfer)
+
+        return run_and_note
+
+    with without_shared_memory():
+        model = synchronize(build_layers([8] * 13), "plain", pipeline, connect_nodes((0, 0, 1, 1)))
+    with mock.patch.multiple(Transfer, post=note(Transfer.post), result=note(Transfer.result)):
+        model(torch.ones(1, 8)).sum().backward()
+    assert max(itertools.accumulate(events)) == 12  # one at a time would wait for a round trip for each
+
+
 def check_with_delays(rank, n, way, pipeline):
     """Train with random pauses, let rank 1 fail in one step, and compare the other steps with the simulator."""
     nodes, delays, post = [each // 2 for each in range(n)], random.Random(rank), Transfer.post

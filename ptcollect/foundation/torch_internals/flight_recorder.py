@@ -74,9 +74,8 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
         includes_host: whether to list those of gloo, and not only those that are queued on a device.
     """
     names = ["gloo"] if includes_host else []
-    if (
-        not _has_blocking_wait()
-    ):  # that mode has no watchdog, so a collective stays listed unless its Work is waited for
+    # Blocking wait has no watchdog, so a collective stays listed unless its Work is waited for.
+    if not _has_blocking_wait():
         names += _DEVICE_RECORDERS
     known, pending = count_operations(), []
     for record in (record for name in names for record in _list_records(name, only_active=True)):

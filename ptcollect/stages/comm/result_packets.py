@@ -26,30 +26,32 @@ class ResultPackets:
     """
 
     codec: Codec
-    """The codec that decodes the packets."""
+    """The codec that decodes the packets; set if `is_used`."""
 
     def __init__(self, numel: int, shards: int, decoded_bytes: int) -> None:
         self._numel, self._shards, self._decoded_bytes = numel, shards, decoded_bytes
+        self.is_used = False
+        """Whether the reducer leaves its result here. Otherwise it decodes the result."""
         self.widths: list[int] = []
-        """The number of elements in each packet; empty if the reducer decodes its result."""
+        """The number of elements in each packet."""
         self.is_stack = False
         """Whether the packets of all shards are decoded together, as the rows of one matrix."""
         self._nbytes = 0
         self._packets: dict[int, Tensor] = {}  # by the position of their first element
 
-    def accept(self, codec: Codec, widths: Sequence[int], *, in_stream: bool) -> bool:
-        """Return whether to keep a result that consists of packets of `widths` elements, in this order."""
+    def choose_layout(self, codec: Codec, widths: Sequence[int], *, in_stream: bool) -> None:
+        """Set `is_used` if a result that consists of packets of `widths` elements, in this order, is worth keeping."""
         if sum(widths) != self._numel:  # the reducer has padded the shard
-            return False
+            return
         bytes_by_width = {width: count_aligned_bytes(codec, width) for width in set(widths)}
         self._nbytes = sum([bytes_by_width[width] for width in widths])
         if self._nbytes >= self._decoded_bytes:
-            return False
+            return
         is_stack = in_stream and len(bytes_by_width) == 1 and can_join_packets(codec, widths[0])
         if in_stream and not is_stack and (not has_gpu_kernel(codec) or self._shards * len(widths) > _MAX_LAUNCHES):
-            return False
+            return
         self.codec, self.widths, self.is_stack = codec, list(widths), is_stack
-        return True
+        self.is_used = True
 
     def keep(self, start: int, data: Tensor, codec: Codec) -> None:
         """Keep `data`: the packet whose first element is at `start`, or all packets of the shard without gaps."""
