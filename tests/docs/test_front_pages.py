@@ -18,12 +18,14 @@ from tests.support.scripts import run
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
 TRAIN, HOOK, STAGE = (block.text for block in read_blocks(README, "py"))
+ATTACH_PIPELINE, ATTACH_NAME = (f"{call}\n" for call in re.findall(r"`(pc\.attach.*?)`", TEXT))
 EDITED = {
     "loop": TRAIN,
     "ring": TRAIN.replace("all_to_all_avg", "ring_reduce"),
     "hook": replace_call(TRAIN, HOOK),
     "stage": add_before_loop(TRAIN, STAGE),
-    "attach": replace_call(TRAIN, re.search(r"`(pc\.attach.*?)`", TEXT)[1] + "\n"),
+    "overlap": replace_call(TRAIN, ATTACH_PIPELINE),
+    "attach": replace_call(TRAIN, ATTACH_NAME),
 }
 
 
