@@ -94,7 +94,7 @@ def check_legacy_errors(rank, n):
         assert fix in str(caught.value)
         assert "may have exited" not in str(caught.value)
         assert caught.value.__cause__ is error
-        dist.barrier()
+        dist.barrier(device_ids=[rank])
 
     error = build_legacy_error("system", "socketProgress: Connection closed by remote peer")
     with fail_in("wait", error), pytest.raises(pc.PeerLostError, match="Last error: socketProgress") as caught:
