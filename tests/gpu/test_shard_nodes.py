@@ -79,3 +79,21 @@ def check_warning(rank, n):
 @pytest.mark.parametrize("check", [check_warning, check_hook_without_model])
 def test_a_non_hierarchical_reducer_on_two_nodes_warns_once(check):
     run_on_device(4, check)
+
+
+def check_packets(rank, n):
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    # sqrt8's packets of 260 bytes are padded to 272 and decoded in one launch, and those of sqrt4 one by one.
+    for codec, dtype in (("sqrt8", torch.float32), ("sqrt4", torch.bfloat16)):
+        pipeline = pc.chain(pc.shard(), pc.compress(codec), pc.all_to_all_avg())
+        inputs = list(torch.randn(n, n * 256, generator=torch.Generator().manual_seed(0)).to(dtype))
+        with use_kernels(fused=True), pc.traffic() as sent:
+            result = pipeline(inputs[rank].to(DEVICE))
+        on_mesh = pc.chain(pc.shard("local"), pc.compress(codec), pc.all_to_all_avg(axis="node"))
+        expected = pc.simulate(on_mesh, inputs, axes={"node": 2, "local": 2}, backend=BACKEND)
+        assert torch.equal(result.cpu(), expected.trees[rank]), codec
+        assert sent.bytes < expected.bytes[rank]
+
+
+def test_kernels_decode_the_packets_that_a_node_has_gathered():
+    run_on_device(4, check_packets)
