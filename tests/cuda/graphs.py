@@ -37,7 +37,7 @@ def train_with_graph(wrapper, pipeline, captured, **options):
         model = torch.cuda.make_graphed_callables(model, (x.clone(),))
     if captured == "compiled":
         warnings.filterwarnings("ignore", "The CUDA Graph is empty")  # torch captures one to create its pool
-        model.compile(backend="cudagraphs")
+        model = torch.compile(model, backend="cudagraphs")  # on 2.6, `model.compile` skips a Sequential
     side = torch.cuda.Stream()
     side.wait_stream(torch.cuda.current_stream())
     with torch.cuda.stream(side):
