@@ -315,14 +315,15 @@ def start_all_reduces(backend: Any, tensors: list[torch.Tensor], timeout: timede
     return backend.allreduce_coalesced(tensors, options)
 
 
-def retains_tensors(backend: Any) -> bool:
+def retains_tensors(backend: Any, device: torch.device) -> bool:
     """Return whether `backend` keeps the memory of an operation from being reused, and `borrow_memory` prevents that.
 
     The legacy NCCL backend does so until the device has run the operation, which can be a backward pass after the
     launch: it calls ``record_stream``, and its watchdog holds some tensors. Other allocators than torch's own reject an
     address that they have not returned.
     """
-    return type(backend).__name__ == _BACKENDS["nccl"] and torch.cuda.get_allocator_backend() == "native"
+    is_legacy_nccl = type(backend).__name__ == _BACKENDS["nccl"]
+    return is_legacy_nccl and device.type == "cuda" and torch.cuda.get_allocator_backend() == "native"
 
 
 def borrow_memory(tensor: torch.Tensor) -> torch.Tensor:
