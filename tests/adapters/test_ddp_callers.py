@@ -74,7 +74,7 @@ def test_hook_without_a_module_matches_pipeline_update(rank, n, kind, clips):
 @on_ranks(2)
 def test_hook_runs_per_bucket_or_raises_if_the_ddp_module_cannot_be_found(rank, n):
     by_leaf = pc.chain(pc.bucketize(1), pc.compress("sign"), pc.all_gather_avg())
-    with mock.patch("ptcollect.adapters.ddp.hook.find_callers", return_value=[]):
+    with mock.patch("ptcollect.adapters.ddp.binding.find_callers", return_value=[]):
         ddp = DistributedDataParallel(build_model(), **SMALL)
         ddp.register_comm_hook(None, pc.as_ddp_hook(by_leaf))
         compare_with_update(ddp, build_model(), by_leaf)

@@ -65,6 +65,25 @@ def check_for_shards(pipeline: Pipeline) -> None:
         _refuse(pipeline, "every gradient needs exactly one reducer, which must give all ranks the same result")
 
 
+def check_unit(pipeline: Pipeline, head: Pipeline, name: str, unit: FSDPUnit) -> None:
+    """Raise a PipelineError if `pipeline`, whose stages up to the reducers are `head`, cannot run in `unit`."""
+    unit.require_custom_collectives()
+    if unit.shard_group is None:
+        raise PipelineError(
+            f"sync_fsdp: FSDP replicates {name!r} without shards; pass the process group of the replicas as group="
+        )
+    if unit.shard_group.size() == 1 and unit.mesh.size() > 1 and has_maps(head):
+        raise PipelineError(
+            f"sync_fsdp: {name!r} has one shard (the mesh's shard dim has size 1), so FSDP averages it without "
+            f'the stages before the reducer in {pipeline.as_typed}; pass group=mesh["replicate"]'
+        )
+    if unit.shard_group.size() == 1 and has_custom_transform(pipeline):
+        raise PipelineError(
+            f"sync_fsdp: {name!r} has one shard, so FSDP calls no collective in which {pipeline!r} could run; "
+            'pass group=mesh["replicate"], or do not call fully_shard on a single rank'
+        )
+
+
 def _refuse(stage: object, reason: str) -> NoReturn:
     raise PipelineError(
         f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use "sqrt8", or '

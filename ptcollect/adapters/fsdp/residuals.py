@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.adapters.fsdp.collectives import count_padded
+from ptcollect.adapters.fsdp.pipelines import keeps_only_residuals
 from ptcollect.adapters.fsdp.unmanaged import DENSE
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.errors import PipelineError, warn_caller
@@ -41,6 +42,17 @@ def find_grid(group: Any) -> Grid | None:
         return None
     grid: Grid | None = send_control(Control("read_grid()", exchange=_read_grid), {"group": group}).result
     return grid
+
+
+def find_grids(pipeline: Pipeline, layout: ModelLayout) -> dict[Any, Grid]:
+    """Return, for each shard group, how its ranks are laid out across nodes.
+
+    Only groups in which the ranks of a node can split the error-feedback residuals are included.
+    """
+    if not keeps_only_residuals(pipeline) or not any("residual" in each.merges for each in pipeline.keepers):
+        return {}
+    groups = dict.fromkeys(unit.shard_group for unit in layout.units.values())
+    return {group: grid for group in groups if (grid := find_grid(group)) is not None}
 
 
 class ShardResiduals:

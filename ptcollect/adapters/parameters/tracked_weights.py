@@ -1,0 +1,116 @@
+"""`TrackedWeights`: which of a model's tensors the ranks share, which were trained, and which may differ."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from ptcollect.adapters.attachment import AttachArguments
+from ptcollect.adapters.handle import Handle
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import connect_ranks
+from ptcollect.adapters.model.replicas import align_replicas, find_differences
+from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.foundation.leaves.checksums import compute_checksum
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.transforms.parameters.local_steps import count_steps_to_sync
+
+
+class TrackedWeights(Handle):
+    """The part of a parameter pipeline's handle that classifies the model's tensors. It never reads the state."""
+
+    def __init__(self, arguments: AttachArguments, layout: ModelLayout) -> None:
+        super().__init__(arguments.pipeline, {"group": arguments.group, "check": arguments.check})
+        self._arguments = arguments
+        self.params = layout.plain_parameters
+        is_on_host = arguments.offload or self.pipeline.prefetches
+        devices = [torch.device("cpu")] if is_on_host else [param.device for param in self.params.values()]
+        connect_ranks(self.pipeline, arguments.group, devices)
+        self.deferred: Leaves = {}
+        """New parameters that may differ between ranks, until their first step."""
+        self._rank_local = self._find_rank_local(layout)
+        self.last_trained: dict[str, int] = {}
+        """The last step in which each parameter required a gradient."""
+        self._checksums: dict[str, Tensor] = {}
+        """Checksums of the parameters that have never been trained; one without a checksum counts as changed."""
+        tensors = self._drop_rank_local(self.params) | select_replicated_buffers(arguments.model)
+        align_replicas(self.pipeline, tensors, arguments.group, arguments.replicas)
+
+    def _find_rank_local(self, layout: ModelLayout) -> set[int]:
+        """Return the ids of the parameters that DDP or FSDP2 ignores and that the pipeline's ranks do not replicate."""
+        group, names = self._options["group"], layout.find_rank_local(self.pipeline, self._options["group"])
+        others = {name: self.params[name] for name in layout.ignored & self.params.keys() - names}
+        differing = find_differences("attach", self.pipeline, others, group) if others else {}
+        return {id(layout.parameters[name]) for name in (*names, *differing)}
+
+    def _drop_rank_local(self, params: Leaves) -> Leaves:
+        return {name: param for name, param in params.items() if id(param) not in self._rank_local}
+
+    def _select_ever_trained(self) -> Leaves:
+        return {name: param for name, param in self.params.items() if param.requires_grad or name in self.last_trained}
+
+    def select_shared(self) -> Leaves:
+        """Return the parameters that the ranks share and that are or were trained."""
+        return self._drop_rank_local(self._select_ever_trained())
+
+    _like = property(select_shared)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether an optimizer has updated the weights, which may differ between ranks from then on."""
+        return bool(self.steps or self.last_trained)
+
+    def has_finite_weights(self) -> bool:
+        """Return whether this rank's part of the trained parameters holds no NaN or Inf."""
+        return all(bool(local(param).isfinite().all()) for param in self.select_shared().values())
+
+    def select_for_round(self) -> Leaves:
+        """Return the parameters for the next round: trainable ones, and frozen ones with an unaveraged update.
+
+        Other frozen parameters are left out, because the outer momentum would keep moving them.
+        """
+        synchronized = self.steps - count_steps_to_sync(self.pipeline)
+        unaveraged = {name for name, step in self.last_trained.items() if step > synchronized}
+        params = self._drop_rank_local(self.params)
+        return {name: param for name, param in params.items() if param.requires_grad or name in unaveraged}
+
+    def _select_round_buffers(self) -> Leaves:
+        return select_buffers(self._arguments.model, self._arguments.buffers, copies=self.pipeline.copies)
+
+    def select_own(self) -> Leaves:
+        """Return the parameters and buffers that may differ between ranks, which a checkpoint must save per rank."""
+        tensors = self._select_ever_trained() | self._select_changed_frozen() | self.deferred
+        return tensors | select_replicated_buffers(self._arguments.model)
+
+    def select_averaged(self) -> Leaves:
+        """Return the shared parameters and the buffers that `finish` may average."""
+        params = {name: p for name, p in self._drop_rank_local(self.params).items() if has_fractions(p)}
+        return params | select_buffers(self._arguments.model, self._arguments.buffers)
+
+    def find_diverged(self, caller: str) -> Leaves:
+        """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
+        tensors, changed = self.select_averaged(), self._select_changed_frozen()
+        # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
+        marks = {
+            name: compute_checksum(tensors[name]).cpu() if name in changed else _NO_CHANGE
+            for name in tensors.keys() & self.params.keys() - self._select_ever_trained().keys()
+        }
+        differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
+        return {name: tensors[name] for name in differing}
+
+    def _select_changed_frozen(self) -> Leaves:
+        frozen = {name: p for name, p in self.params.items() if not p.requires_grad and name not in self.last_trained}
+        sums = compute_frozen_checksums(frozen) if self.has_started else {}
+        unchanged = {name for name in sums.keys() & self._checksums if int(sums[name]) == int(self._checksums[name])}
+        return {name: frozen[name] for name in sums if name not in unchanged}
+
+
+_NO_CHANGE = torch.zeros((), dtype=torch.int64, device="cpu")
+
+
+def compute_frozen_checksums(params: Leaves) -> dict[str, Tensor]:
+    """Return the checksums of those of `params` that are frozen and hold floating-point values."""
+    frozen = {name: p for name, p in params.items() if not p.requires_grad and p.is_floating_point() and not p.is_meta}
+    return {name: compute_checksum(param) for name, param in frozen.items()}
