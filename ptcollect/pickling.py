@@ -22,7 +22,7 @@ import torch
 from ptcollect.codecs.cast import Cast, Saturating
 from ptcollect.codecs.sign import Sign
 from ptcollect.foundation import deprecated
-from ptcollect.foundation.value import Value
+from ptcollect.foundation.value import Value, is_own_code
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages import maps
 from ptcollect.stages.chain import Chain, Prefix
@@ -160,7 +160,7 @@ def _reduce(value: Any) -> Any:
 def _restore_fields(value: Any, saved: dict[str, Any]) -> None:
     """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
     kind, saved = type(value), dict(saved)
-    if not kind.__module__.startswith("ptcollect."):  # a user's subclass
+    if not is_own_code(kind):  # a user's subclass
         vars(value).update(saved)
         return
     if kind in _RENAMED_FIELDS:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 import torch
 
@@ -25,6 +24,7 @@ from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.step.meter import Meter
 from ptcollect.interpreters.step.metrics import read_totals
 from ptcollect.interpreters.step.resume import resolve_rank_state
+from ptcollect.stages.comm.call_facts import StageOptions
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
 
@@ -43,11 +43,11 @@ class Handle:
     """How many groups hold the same state, because DDP averages their gradients."""
     _like: Leaves
 
-    def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
+    def __init__(self, pipeline: Pipeline, options: RunOptions) -> None:
         Options.read(options | {"weight": None}, reads_scale=False)  # callable options may work only during training
         self.pipeline = pipeline
         self._meter = Meter()
-        self._options = {**options, "meter": self._meter}
+        self._options = options.copy()
 
     @property
     def peers(self) -> frozenset[int]:
@@ -55,9 +55,9 @@ class Handle:
         return find_peers(self.pipeline, self._options["group"])
 
     @property
-    def run_options(self) -> dict[str, Any]:
-        """The options for an additional pipeline call that uses this handle's group and counts in its metrics."""
-        return {"group": self._options["group"], "meter": self._meter}
+    def run_options(self) -> RunOptions:
+        """The options for an additional call on this handle's group."""
+        return {"group": self._options["group"]}
 
     @property
     def shard(self) -> str:
@@ -120,12 +120,17 @@ class GradientHandle(Handle):
     scaling: GradientScaling | None = None
     """The scaling that applies the ``weight`` option, if a wrapper averages before the pipeline does."""
 
-    def __init__(self, pipeline: Pipeline, options: dict[str, Any], *, keeps_spans: bool = False) -> None:
+    def __init__(self, pipeline: Pipeline, options: RunOptions, *, keeps_spans: bool = False) -> None:
         super().__init__(pipeline, options)
         if keeps_spans and pipeline.consensus and (keepers := list_span_keepers(pipeline)):
-            self._span_keepers, self._options["keeps_spans"] = keepers, True
+            self._span_keepers = keepers
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
+
+    @property
+    def _stage_options(self) -> StageOptions:
+        """What this handle tells the stages of its pipeline."""
+        return StageOptions(keeps_spans=bool(self._span_keepers))
 
     @property
     def _lacks_samples(self) -> bool:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from torch.distributed.algorithms.join import JoinHook
 
+from ptcollect.foundation.options import RunOptions
 from ptcollect.stages.pipeline import Pipeline
 
 
-def choose_join_weight(
-    pipeline: Pipeline, options: Mapping[str, Any], has_joined: bool, divides_by_active: bool
-) -> Any:
+def choose_join_weight(pipeline: Pipeline, options: RunOptions, has_joined: bool, divides_by_active: bool) -> Any:
     """Return this rank's ``weight`` option under `Join`, so that a mean can exclude ranks that ran out of inputs."""
     if options.get("weight") is not None:
         return 0.0 if has_joined else options["weight"]

@@ -12,7 +12,6 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.foundation.options import TwinGroup
 from ptcollect.foundation.torch_internals import exists
 from ptcollect.foundation.torch_internals.groups import defer_communicators
 from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
@@ -20,6 +19,7 @@ from ptcollect.interpreters.runtime.control import gather_nodes
 from ptcollect.interpreters.runtime.launchers import find_launcher
 from ptcollect.interpreters.runtime.nodes import describe_placement
 from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.step.caller import TwinGroup
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -13,12 +12,13 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PeerLostError, TreeMismatchError, warn_caller
-from ptcollect.foundation.options import Group
+from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.checkpoint import move_to_cpu
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import deserialize, serialize
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.caller import AUXILIARY, Caller
 from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
@@ -42,7 +42,7 @@ def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dic
     return {int(rank): entries for rank, entries in send_for_checkpoint(control, {"group": group}).items()}
 
 
-def send_for_checkpoint(control: Control, options: Mapping[str, Any]) -> Any:
+def send_for_checkpoint(control: Control, options: RunOptions, caller: Caller = AUXILIARY) -> Any:
     """Send a control message for ``state_dict()`` and return its result; warn if other ranks are slow to join."""
     reminder = threading.Timer(_PATIENCE, warn_caller, (_REMINDER, RuntimeWarning))
     reminder.daemon = True
@@ -51,8 +51,8 @@ def send_for_checkpoint(control: Control, options: Mapping[str, Any]) -> Any:
         # After Ctrl-C a peer may still be inside a step. This call makes that one fail, and the peer then saves too.
         for _ in range(_ABANDONED_CALLS if isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit)) else 0):
             with suppress(TreeMismatchError, PeerLostError):
-                return send_control(control, options).result
-        return send_control(control, options).result
+                return send_control(control, options, caller).result
+        return send_control(control, options, caller).result
     finally:
         reminder.cancel()
 

@@ -23,7 +23,7 @@ _MIN_SELECTED = 256  # elements; from here on, one selection per row is faster t
 
 def can_round_rows(codec: Codec) -> bool:
     """Return whether `round_rows` supports `codec`. Custom subclasses are excluded: they may override any method."""
-    if codec.draws or not type(codec).__module__.startswith("ptcollect."):
+    if codec.draws or not codec.is_builtin:
         return False
     return can_round_rows(codec.values) if isinstance(codec, _TopK) else isinstance(codec, (BlockCodec, Cast))
 

@@ -22,6 +22,7 @@ from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Candidate
 from ptcollect.commands.fsdp_candidates import FSDPJob
 from ptcollect.commands.steps_to_loss import steps_to_loss
+from ptcollect.foundation.options import Check
 from ptcollect.foundation.value import whole_number
 from ptcollect.interpreters.planning import gpu_step
 from ptcollect.interpreters.planning.cluster import Cluster
@@ -139,7 +140,7 @@ class _Job:
         stages = {"transfer": row.stages["transfer"], "device": row.stages["device"] if casts else 0.0}
         return replace(row, seconds=sum(stages.values()), stages=stages, warnings=(), peak_bytes=0)
 
-    def predict_line(self, name: str, pipeline: Pipeline, check: str = "every_step") -> Candidate:
+    def predict_line(self, name: str, pipeline: Pipeline, check: Check = "every_step") -> Candidate:
         """Predict the cost of `pipeline` on the ranks and tensors that `attach` would run it on."""
         on_weights, has_mesh = runs_on_weights(pipeline), candidates.needs_nodes(pipeline)
         if self.is_hsdp and has_mesh:
@@ -177,7 +178,7 @@ class _Job:
         return row
 
     def _predict_calls(
-        self, name: str, pipeline: Pipeline, tree: dict[str, Tensor], group: _Group, check: str
+        self, name: str, pipeline: Pipeline, tree: dict[str, Tensor], group: _Group, check: Check
     ) -> Candidate:
         """Predict the cost per step of `pipeline`, averaged over one period of its communication schedule."""
         mesh = candidates.choose_mesh(name, pipeline, group.size, group.ranks_per_node)

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.foundation.options import Group, Options
+from ptcollect.foundation.options import Check, Group, Options, RunOptions
 from ptcollect.foundation.state.checkpoint import sum_entries
 from ptcollect.foundation.state.formats import drop_owner, read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task
-from ptcollect.foundation.value import whole_number
+from ptcollect.foundation.value import is_own_code, whole_number
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -116,7 +117,7 @@ class StageSpellings:
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         members, base = vars(cls), cast("Any", cls)
-        if cls.__module__.startswith("ptcollect."):
+        if is_own_code(cls):
             for name in members.keys() & {"apply", "sent", "together", "update"}:
                 if "context" in inspect.signature(members[name]).parameters:  # not in `Pipeline.update`
                     setattr(cls, name, accept_comm(members[name]))
@@ -127,6 +128,51 @@ class StageSpellings:
 
 for _name in _FLAGS:
     setattr(StageSpellings, _name, property(attrgetter(f"engine_hints.{_name}")))
+
+
+_CALL_FIELDS = {
+    "structure": "call.structure",
+    "window": "call.window",
+    "measured": "call.measured",
+    "allocators": "call.links.allocators",
+    "streamed": "call.links.streamed",
+    "prefetcher": "call.links.prefetcher",
+    "keeps_spans": "call.options.keeps_spans",
+    "shows_overflow": "call.custom.shows_overflow",
+    "unguarded": "call.custom.unguarded",
+}
+"""A field of `Context` until 0.8 -> where its value is now."""
+CONTEXT_FIELDS = frozenset([*_CALL_FIELDS, "owned"])
+"""The earlier arguments of `Context.replace`."""
+
+
+class ContextSpellings:
+    """A mixin that lets programs read the earlier fields of `Context`."""
+
+    if not TYPE_CHECKING:  # type checkers should still reject unknown names
+
+        def __getattr__(self, name):
+            if name not in _CALL_FIELDS:
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            return attrgetter(_CALL_FIELDS[name])(self)
+
+
+def convert_context_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Context` for `fields`, which contain some of `CONTEXT_FIELDS`."""
+    converted = dict(fields)
+    if converted.pop("owned", None) is not None:
+        ignore_hint("context.replace", "owned")
+    for name in _CALL_FIELDS.keys() & fields.keys():
+        _, *path = _CALL_FIELDS[name].split(".")
+        converted["call"] = _replace_nested(converted["call"], path, converted.pop(name))
+    return converted
+
+
+def _replace_nested(owner: Any, path: list[str], value: Any) -> Any:
+    name, *rest = path
+    if rest:
+        value = _replace_nested(getattr(owner, name), rest, value)
+    return dataclasses.replace(owner, **{name: value})
 
 
 # Topologies
@@ -284,7 +330,7 @@ def _merge_by_name(states: Sequence[State], first: State, growth: float) -> Stat
 # FSDP2
 
 
-def as_fsdp_hook(pipeline: Any, group: Group | None, *, check: str = "every_step") -> FSDPHook:
+def as_fsdp_hook(pipeline: Any, group: Group | None, *, check: Check = "every_step") -> FSDPHook:
     """Deprecated: use `sync_fsdp`. Return a hook for ``set_all_reduce_hook`` of one FSDP2 module."""
     warn("as_fsdp_hook", "use sync_fsdp(pipeline, model, group)")
     if not hasattr(pipeline, "all_stages") or not pipeline.consensus or pipeline.works_on == "parameters":
@@ -311,7 +357,7 @@ def as_fsdp_hook(pipeline: Any, group: Group | None, *, check: str = "every_step
 class FSDPHook:
     """Runs a pipeline on the flat output of one module's reduce-scatter; see `as_fsdp_hook`."""
 
-    def __init__(self, pipeline: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, pipeline: Any, options: RunOptions) -> None:
         Options.read(options)
         self.pipeline, self._options = pipeline, options
         self.state: State = {}

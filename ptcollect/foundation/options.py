@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -82,16 +82,8 @@ Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Pee
 LossScale: TypeAlias = float | torch.amp.GradScaler | Callable[[], float]
 """What the option ``loss_scale`` takes."""
 
-
-class TwinGroup(NamedTuple):
-    """Ranks that hold identical replicas ("twins") and make the same call, each on a different process group.
-
-    See `stages/comm/twins.py`.
-    """
-
-    group: dist.ProcessGroup
-    paths: frozenset[str]
-    """The leaves that are equal on all of them."""
+Check: TypeAlias = Literal["every_step", "first", "off"]
+"""What the option ``check`` takes."""
 
 
 class RunOptions(TypedDict, total=False):
@@ -126,62 +118,27 @@ class RunOptions(TypedDict, total=False):
     weight: float | Tensor | Callable[[], float | Tensor] | None
     loss_scale: LossScale | None
     missing: Literal["error", "zeros"]
-    check: Literal["every_step", "first", "off"]
+    check: Check
     donate: bool
     differentiable: bool
 
 
 @dataclass(frozen=True)
 class Options:
-    """The validated options of a pipeline call.
-
-    The first fields are the public `RunOptions`. The field `like` and all later ones are internal, for adapters.
-    """
+    """The validated options of a pipeline call; see `RunOptions`."""
 
     group: Group | None = None
     weight: float | None = None
     loss_scale: Any = None
     """A number, or a function that has not been called because the pipeline does not need its value."""
-    missing: str = "error"
-    check: str = "every_step"
+    missing: Literal["error", "zeros"] = "error"
+    check: Check = "every_step"
     donate: bool = False
     differentiable: bool | None = False
     """None: autograd is recording and the caller has not chosen, so a cut of the graph gets a warning."""
-    like: Mapping[str, Any] = field(default_factory=dict)
-    """Templates from `sync_grads` for leaves that may be missing: path -> parameter."""
-    meter: Any = None
-    """The `Meter` of the handle that makes the call."""
-    origin: tuple[str, Any] | None = None
-    """The name of the adapter, and the pipeline as the user gave it, for the log; None in an auxiliary call."""
-    dense_bytes: float | None = None
-    """The size of the all-reduce that the call replaces, for ``compression_ratio``; None: that of its leaves."""
-    in_side_stream: bool = False
-    """Whether computation continues in another stream, so that the time of a blocking call is not exposed."""
-    on_weights: bool = False
-    """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
-    deferred: list[Callable[[], None]] | None = None
-    """If given, a leaf may be returned unchanged, with a function in this list that writes its result over it."""
-    nonfinite: Any = None
-    """If given, a `NonFinite` that several calls share. Their caller reads it once, and skips the step itself."""
-    role: str = ""
-    """``"early"`` for a call that an adapter may repeat, ``"vote"`` for the call in which the ranks decide that."""
-    twins: TwinGroup | None = None
-    """If given, each of them sends only its share of the leaves that they have in common."""
-    keeps_spans: bool = False
-    """Whether the state may hold residuals as `Spans`."""
-    unit: int | None = None
-    """See `Wire.unit`."""
-    probe: Any = None
-    """If given, a `ReplicaProbe` that the ranks compare along with the call."""
-    is_direct: bool = False
-    """Whether the user receives the results. An adapter only copies them into a model."""
-    traced_pipeline: Any = None
-    """Set where the call is only the consistency check for a traced call of this pipeline."""
-    variables: set[str] | None = None
-    """The leaves of that call that may have a derivative. The check adds those of the other ranks."""
 
     @staticmethod
-    def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:
+    def read(options: RunOptions, *, reads_scale: bool = True) -> Options:
         """Validate `options` and fill in the defaults. A callable ``loss_scale`` is called only if `reads_scale`.
 
         Raises:
@@ -200,7 +157,8 @@ class Options:
                 warn_of_cut("weight")
         if weight is not None and getattr(weight, "ndim", None) == 0:  # such as mask.sum()
             weight = weight.item()
-        read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
+        fields: dict[str, Any] = {**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable}
+        read = Options(**fields)
         if read.missing not in ("error", "zeros"):
             raise ValueError(f'missing: expected "error" or "zeros", got {read.missing!r}')
         if read.check not in ("every_step", "first", "off"):

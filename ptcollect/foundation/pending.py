@@ -27,7 +27,7 @@ class Pending(Generic[Tree_co]):
 
     def __init__(
         self,
-        future: Future[tuple[Tree_co, State]],
+        future: Future[Any],
         check: Callable[[], None],
         make_timer: Callable[[], Any] = nullcontext,
     ) -> None:
@@ -41,7 +41,8 @@ class Pending(Generic[Tree_co]):
         if not self._future.done():
             self._check()
         with self._make_timer():
-            return self._future.result()
+            outcome = self._future.result()
+        return outcome.tree, outcome.state
 
     def done(self) -> bool:
         """Return whether `wait` would return at once. This differs between ranks, so never base communication on it."""

@@ -32,6 +32,11 @@ _ON = ("true", "yes", "on", "1", "t", "y", "enable", "enabled")
 _OFF = ("false", "no", "off", "0", "f", "n", "disable", "disabled")
 
 
+def is_own_code(definition: object) -> bool:
+    """Return whether ptcollect, and not its user, defines the class or function `definition`."""
+    return str(getattr(definition, "__module__", "")).startswith("ptcollect.")
+
+
 class Value:
     """Base of every stage and codec: subclass as ``@dataclass(frozen=True, repr=False)``.
 
@@ -41,9 +46,13 @@ class Value:
 
     name: ClassVar[str] = ""
     """What the value is called in source code and in state: the class's own name unless set."""
+    is_builtin: ClassVar[bool] = True
+    """Whether ptcollect defines the class, so that its declarations can be relied on. It is not inherited."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        if "is_builtin" not in vars(cls):
+            cls.is_builtin = is_own_code(cls)
         if "name" not in cls.__dict__:
             cls.name = cls.__name__
 
@@ -191,7 +200,7 @@ def refuse_factory(stage: str, value: Any) -> None:
     Raises:
         PipelineError: `value` is such a factory; the message shows the call.
     """
-    ours = str(getattr(value, "__module__", "")).startswith("ptcollect.") and callable(value)
+    ours = is_own_code(value) and callable(value)
     ours = ours and getattr(value, "__name__", "") != "<lambda>"  # as in a doctest
     if getattr(value, "is_factory", False) or (ours and not isinstance(value, Value)):
         is_recipe = value.__module__.startswith("ptcollect.recipes.")  # a stage may have the same name

@@ -100,10 +100,10 @@ class _Half(Pipeline):
         return {context.axis(self.axis, self.name): paths}
 
     def together(self, tree: Leaves, context: Context) -> Parts | None:
-        return context.wire.group_paths(tree, None, context.streamed)
+        return context.wire.group_paths(tree, None, context.call.links.streamed)
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        context._halved.symmetric_difference_update(tree)
+        context.call.halved.symmetric_difference_update(tree)
         return await reduce_buckets(tree, context, self.axis, self.name, self._run_bucket), state
 
     async def _run_bucket(self, bucket: Bucket) -> Leaves:

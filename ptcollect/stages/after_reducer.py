@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.hidden_values import mark_leaves, restore_nan
+from ptcollect.stages.custom.marks import mark_leaves, restore_nan
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
@@ -61,6 +61,6 @@ class AfterReducer(Wrapped):
         return (keeper,) if keeper.stateful else ()
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        marks = mark_leaves(tree) if context.shows_overflow and self.transform.runs_user_code else {}
+        marks = mark_leaves(tree) if context.call.custom.shows_overflow and self.transform.runs_user_code else {}
         out, state = await super().apply(tree, state, context)
         return restore_nan(out, marks), state

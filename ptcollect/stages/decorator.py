@@ -254,8 +254,7 @@ class FunctionTransform(Transform):
             entries = {path: _get_entries(own, path) for path in tree}
             inputs["state"] = {path: each.get(_SINGLE, each) for path, each in entries.items()}
         elif "context" in self.factory.inputs and not self.uses_step:
-            inputs["context"] = context.replace()
-            watch_step(inputs["context"], self._refuse_step)
+            inputs["context"] = watch_step(context, self._refuse_step)
         answer = await self._call_function(dict(tree), reduce, [inputs[name] for name in self.factory.inputs])
         if self.stateful:
             if not (isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], dict)):

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, SupportsIndex
 from typing_extensions import Self
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.value import is_own_code
 
 _factories: weakref.WeakValueDictionary[str, StageFactory] = weakref.WeakValueDictionary()
 """Factories by random token, so that a factory that is unpickled twice is one object, and its stages compare equal."""
@@ -31,7 +32,7 @@ class StageFactory:
         self.__module__ = function.__module__
         self.__doc__ = function.__doc__
         self.__wrapped__ = function  # makes doctest treat it as a function
-        self.is_custom = not str(self.__module__).startswith("ptcollect.")
+        self.is_custom = not is_own_code(function)
         self._prepare_pickling()
 
     def _set_signature(self, options: Sequence[inspect.Parameter], *keywords: inspect.Parameter) -> None:

@@ -31,6 +31,10 @@ class StageInternals(deprecated.StageSpellings, Value):
     """Whether the stage has the same peers in all rounds and no nested forks, so that leaves may run out of order."""
     in_fragments: ClassVar[bool] = False
     """Whether the stage averages different leaves at different steps, so that ranks never agree on all leaves."""
+    keeps_inner_state: ClassVar[bool] = False
+    """Whether the transform stores the inner pipeline's state under its own keys instead of under ``"inner"``."""
+    _is_setting: ClassVar[bool] = False
+    """Whether the stage is a `Setting`, which passes its tree on unchanged."""
     axis: str | None
     """The mesh dim along which the stage communicates, if it does."""
 
@@ -38,11 +42,6 @@ class StageInternals(deprecated.StageSpellings, Value):
     def engine_hints(self) -> EngineHints:
         """The properties of this stage that the engine's fast paths may rely on."""
         return _NO_HINTS
-
-    @property
-    def is_builtin(self) -> bool:
-        """Whether ptcollect defines this stage, so that its declarations can be relied on."""
-        return type(self).__module__.startswith("ptcollect.")
 
     @property
     def runs_user_code(self) -> bool:

@@ -62,7 +62,7 @@ async def apply_with_residuals(
         residuals.kept_as = lambda path, error: error if path in narrow else make_residual(path, error)
     elif not narrow:
         residuals.reuse = context.reuse
-        residuals.keeps_spans = context.keeps_spans and reaches_reducer(inner)
+        residuals.keeps_spans = context.call.options.keeps_spans and reaches_reducer(inner)
     result, next_state = await inner.apply(inputs, state, context.replace(residuals=residuals))
 
     lossless = paths - residuals.owed.keys() - residuals.dropped.keys()  # nothing was encoded, as on a single rank

@@ -28,6 +28,9 @@ MODULES = {
     for path in ROOT.rglob("*.py")
 }
 
+DISPATCH = ("ptcollect.stages.pipeline", "ptcollect.interpreters.functional.dispatch")
+"""The one arrow that points upward. It is resolved when a pipeline is called, and not at import."""
+
 
 def imports(module: str) -> set[str]:
     """Return the package's modules that `module` imports, also inside functions and under `TYPE_CHECKING`."""
@@ -45,11 +48,14 @@ def layer(module: str) -> int:
 
 def test_every_import_points_to_a_lower_layer():
     arrows = {(module, name) for module in MODULES for name in imports(module)}
-    assert not sorted((module, name) for module, name in arrows if layer(name) > layer(module))
+    upward = {(module, name) for module, name in arrows if layer(name) > layer(module)}
+    assert upward == {DISPATCH, (DISPATCH[0], "ptcollect")}
 
 
 def test_there_are_no_import_cycles():
-    TopologicalSorter({module: imports(module) for module in MODULES}).prepare()  # raises CycleError, with the circle
+    graph = {module: imports(module) for module in MODULES}
+    graph[DISPATCH[0]] -= {DISPATCH[1], "ptcollect"}
+    TopologicalSorter(graph).prepare()  # raises CycleError, with the circle
 
 
 def test_the_design_page_lists_the_same_layers():

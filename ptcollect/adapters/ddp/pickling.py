@@ -9,12 +9,13 @@ import torch.distributed as dist
 
 from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.foundation.options import RunOptions
 from ptcollect.interpreters.step.usage import Usage
 
 
-def drop_unpicklable(options: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def drop_unpicklable(given: RunOptions) -> tuple[dict[str, Any], list[str]]:
     """Return `options` with None for each value that cannot be pickled, and the names of those options."""
-    options = {name: None if value is dist.group.WORLD else value for name, value in options.items()}
+    options = {name: None if value is dist.group.WORLD else value for name, value in given.items()}
     unsaved = [name for name in ("group", "loss_scale", "weight") if not _can_pickle(options.get(name))]
     return options | dict.fromkeys(unsaved), unsaved
 
@@ -26,6 +27,9 @@ def upgrade_attributes(saved: dict[str, Any]) -> dict[str, Any]:
     if "_meter" not in saved:
         attributes |= vars(Handle(saved["pipeline"], saved["_options"]))
         attributes |= {"_unsaved": [], "_expected": None}
+    # Until 0.8, the options included the meter and other facts that now belong to the `Caller`.
+    options = attributes["_options"]
+    attributes["_options"] = {name: options[name] for name in options if name in RunOptions.__annotations__}
     attributes.setdefault("_has_group", attributes["_options"]["group"] is not None)
     if not attributes.get("drift"):
         attributes["drift"] = DriftCheck()

@@ -138,13 +138,13 @@ class WaitedPass(BackwardPass):
         hook, skipped = self.hook, self.hook._meter.skipped
         arrivals = self.arrivals.select(paths)
         # Only the consistency check can tell a rank that waits from one that does not.
-        options = self._options | {"deferred": arrivals.deferred, "check": "every_step"}
-        self._options["probe"] = None
-        result, state = start_in_backward(hook.pipeline, arrivals, self._state, options).result()
-        run_deferred(arrivals.deferred)
-        self._write(result, arrivals.usage.paths)
+        options = self._options | {"check": "every_step"}
+        caller = self._describe_call(None if self._parts else self.probe)  # the first part compares the replicas
+        outcome = start_in_backward(hook.pipeline, arrivals, self._state, options, caller).result()
+        run_deferred(outcome.writes)
+        self._write(outcome.tree, arrivals.usage.paths)
         self._is_void = hook._meter.skipped > skipped
-        return arrivals.usage, state
+        return arrivals.usage, outcome.state
 
     @torch.no_grad()
     def _fill_buckets(self) -> None:

@@ -77,7 +77,7 @@ class ReplicaAttachment(Attachment):
         undo.callback(handle.remove)
         announce_stage(layout, gathers_state=isinstance(handle, HybridSync) and bool(handle.pipeline.state_names))
         handle.scaling = self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
-        compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)
+        compress_all_gathers(layout, arguments.weights, arguments.check, handle._meter, undo)
         return handle
 
     def _choose_handle(self) -> type[FSDPSync]:

@@ -16,6 +16,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, on_root_backward
 from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.control import Control
 
 
@@ -46,7 +47,7 @@ class PartialPasses:
             OutOfTurnError: on all replicas, if the pass is not partial on some of them.
         """
         flags = {name: unit in self.unaveraged and not unit.defers_all_reduce for name, unit in self._units.items()}
-        reply = send_control(Control("sync_fsdp", flags), {"group": group, "role": "early"})
+        reply = send_control(Control("sync_fsdp", flags), {"group": group}, Caller(role="early"))
         due = {self._units[name] for name in reply.flags}
         self.unaveraged -= due
         others = {id(shard) for unit in self._units.values() if unit not in due for shard in unit.list_shards()}

@@ -15,6 +15,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.fsdp import count_running_stage_ranks
 from ptcollect.foundation.torch_internals.models import root_mesh
 from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.control import Control
 
 
@@ -34,7 +35,7 @@ def check_drift(handle: GradientHandle, layout: ModelLayout, names: dict[int, st
     for group, params in replicas.items():
         if (probe := handle.drift.make_probe(DENSE, params, group)) is None:
             continue
-        send_control(Control("the check for drift"), handle.run_options | {"group": group, "probe": probe})
+        send_control(Control("the check for drift"), {"group": group}, Caller(meter=handle._meter, probe=probe))
         handle.drift.report(probe)
 
 

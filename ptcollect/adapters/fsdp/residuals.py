@@ -215,5 +215,5 @@ def average_over_shards(residuals: Leaves, names: Collection[str], unit: FSDPUni
     A residual that is missing on all ranks is left out.
     """
     tree = {name: residuals[name].reshape(-1).to(unit.device) if name in residuals else None for name in names}
-    means = run_for_adapter(DENSE, tree, None, {"group": unit.shard_group, "missing": "zeros"})[0] if tree else {}
+    means = run_for_adapter(DENSE, tree, None, {"group": unit.shard_group, "missing": "zeros"}).tree if tree else {}
     return {name: mean for name, mean in means.items() if mean is not None}

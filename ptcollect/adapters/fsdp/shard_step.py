@@ -39,10 +39,10 @@ def vote_on_step(step: ShardStep, *, has_state: bool) -> bool:
         if group not in step.reduced:
             has_nonfinite = has_state and bool(find_flags("sync_fsdp", {"nonfinite": has_nonfinite}, group))
             continue
-        try:  # ranks compare the names of the flags
-            has_nonfinite = bool(
-                find_flags("sync_fsdp", {fingerprint(" ".join(step.reduced[group])).hex(): has_nonfinite}, group)
-            )
+        # Ranks compare the names of their flags, so this name also checks what they have reduced.
+        flag_name = fingerprint(" ".join(step.reduced[group])).hex()
+        try:
+            has_nonfinite = bool(find_flags("sync_fsdp", {flag_name: has_nonfinite}, group))
         except TreeMismatchError as error:
             raise TreeMismatchError(
                 "sync_fsdp: expected all ranks to reduce the same parameters in the same order, but they differed in "

@@ -19,7 +19,7 @@ from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.options import LossScale, Options
+from ptcollect.foundation.options import LossScale, Options, RunOptions
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
 
@@ -107,7 +107,7 @@ def sync_fsdp(
     tensor([[3., 3.]])
     >>> dist.destroy_process_group()
     """
-    options = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
+    options: RunOptions = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
     Options.read(options, reads_scale=False)
     pipeline = read_fsdp_pipeline(pipeline, model)
     if group is not ... and weights is not None:

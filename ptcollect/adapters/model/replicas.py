@@ -16,15 +16,18 @@ from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.pinned import copy_to_devices
 from ptcollect.foundation.leaves.tree import Leaves, flatten
-from ptcollect.foundation.options import Group
+from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.control import Control
+from ptcollect.interpreters.step.meter import Meter
 from ptcollect.reducers.average import average
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.reducers.replicas import SameEverywhere, describe_differences
 from ptcollect.reducers.trimmed_mean import median_avg
 from ptcollect.stages.chain import chain
+from ptcollect.stages.comm.call_facts import ON_WEIGHTS
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
@@ -35,7 +38,8 @@ BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 def compare_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
     """Raise a TreeMismatchError if the `tensors` that `pipeline` sends differ between ranks."""
     if any((routes := find_routes(pipeline, tensors, group)).values()):
-        run_for_adapter(SameEverywhere(routes), dict(tensors), None, {"group": group, "donate": True, "dense_bytes": 0})
+        options: RunOptions = {"group": group, "donate": True}
+        run_for_adapter(SameEverywhere(routes), dict(tensors), None, options, Caller(dense_bytes=0))
 
 
 def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Group | None) -> dict[str, str]:
@@ -71,9 +75,10 @@ def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mod
 def average_replicas(
     pipeline: Pipeline,
     tensors: Mapping[str, Any],
-    options: dict[str, Any],
+    options: RunOptions,
     before_write: BeforeWrite | None = None,
     *,
+    meter: Meter,
     robust: bool = True,
 ) -> None:
     """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`.
@@ -83,7 +88,7 @@ def average_replicas(
     reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else average
     for axis, names in find_routes(pipeline, tensors, options["group"]).items():
         mean = chain(bucketize(device_cap=DEVICE_CAP), reducer(axis=axis))
-        combine_tensors(mean, {name: tensors[name] for name in names}, options, before_write)
+        combine_tensors(mean, {name: tensors[name] for name in names}, options, before_write, meter=meter)
 
 
 def broadcast_within_replica(
@@ -108,8 +113,10 @@ def find_groups_within_replica(layout: ModelLayout, ranks: frozenset[int]) -> li
 def combine_tensors(
     pipeline: Pipeline,
     tensors: Mapping[str, Tensor | None],
-    options: dict[str, Any],
+    options: RunOptions,
     before_write: BeforeWrite | None = None,
+    *,
+    meter: Meter | None = None,
     step: int = 0,
 ) -> None:
     """Run `pipeline` on `tensors` in place, from a fresh state. An entry that is None contributes zeros."""
@@ -117,8 +124,9 @@ def combine_tensors(
     tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
     tree = tree or {"nothing": torch.empty(0, device="cpu")}
     state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
-    options = options | {"missing": "zeros", "check": "every_step", "on_weights": True, "dense_bytes": 0}
-    values, _ = run_for_adapter(pipeline, tree, state, options)
+    options = options | {"missing": "zeros", "check": "every_step"}
+    caller = Caller(meter=meter, dense_bytes=0, stage_options=ON_WEIGHTS)
+    values = run_for_adapter(pipeline, tree, state, options, caller).tree
     write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
 
 

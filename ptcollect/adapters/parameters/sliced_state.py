@@ -39,7 +39,7 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
     """
     slot, state, options = handle.find_slot(""), handle.state, handle.run_options
     if gather is True:
-        state = slices.join(state, params, options, to_host=True)
+        state = slices.join(state, params, options, handle._meter, to_host=True)
     elif slices.is_first and slices.mirror.stages:
         # It is one long slice, because all twins must write the same common entries to a folder.
         state = map_entries(slices.mirror.join_state(state), slices.locate(params), lambda _, x: x.reshape(-1))
@@ -102,9 +102,9 @@ def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assemble
     if has_gaps := bool(find_flags(_CALLER, {"has gaps": is_used and not assembled.is_complete}, options["group"])):
         entries = list_entries({key: handle.state[key]}, assembled.paths)
         copy = chain(bucketize(), *(broadcast(axis=axis) for axis in axes_of(options["group"])))
-        combine_tensors(copy, {"/".join(keys): entry for keys, entry in entries.items()}, options)
+        combine_tensors(copy, {"/".join(keys): entry for keys, entry in entries.items()}, options, meter=handle._meter)
     if slices is not None:
-        has_gaps = slices.ask_twins(_CALLER, has_gaps, options)
+        has_gaps = slices.ask_twins(_CALLER, has_gaps, options, handle._meter)
     if has_gaps:
         warn_caller(
             f"each rank of a node kept one slice of the state of {handle.pipeline.as_typed}, and the checkpoint of "

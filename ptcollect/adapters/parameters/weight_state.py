@@ -64,12 +64,15 @@ class WeightState(TrackedWeights):
         """Update the state for parameters that were renamed, replaced or added, and return the model's layout."""
         layout = describe_model(self._arguments.model)
         before, params = self.params, layout.plain_parameters
-        names, known = {id(param): name for name, param in params.items()}, set(map(id, before.values()))
-        if moved := {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}:
+        names = {id(param): name for name, param in params.items()}
+        moved = {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}
+        if moved:  # the new name of a removed parameter is None
             self._rename_state(moved)
             self.last_trained, self._checksums = _rename(self.last_trained, moved), _rename(self._checksums, moved)
-        new = {name: param for name, param in params.items() if id(param) not in known}
-        self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()} if new else set()
+        known_ids = set(map(id, before.values()))
+        new = {name: param for name, param in params.items() if id(param) not in known_ids}
+        if new:
+            self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()}
         # Before training, a parameter may be replaced by loading or materializing it, which all ranks do alike.
         added = self._drop_rank_local({name: p for name, p in new.items() if self.has_started or name not in before})
         if added and treatment == "align":
@@ -148,14 +151,14 @@ class WeightState(TrackedWeights):
     def refresh_mirror(self) -> None:
         """Gather the whole state on the host, after the slices have changed. All ranks must call this."""
         if self._slices is not None:
-            self._slices.refresh_mirror(self.state, self.params, self._options)
+            self._slices.refresh_mirror(self.state, self.params, self._options, self._meter)
 
     def read_whole_state(self) -> State:
         """Return the full state, gathering it on the host if it is sliced across ranks. All ranks must call this."""
         if self._slices is None:
             return self.state
         self.apply_edits()
-        return self._slices.join(self.state, self.params, self.run_options, to_host=True)
+        return self._slices.join(self.state, self.params, self.run_options, self._meter, to_host=True)
 
     def state_dict(self, *, gather: bool = True) -> State:
         self.start_from_weights()
@@ -186,7 +189,8 @@ class WeightState(TrackedWeights):
         return assemble_slices(keep_own_band(state, slot) if wanted else state, wanted, slot.rank, slot.ranks)
 
     def load_state_dict(self, state: State) -> None:
-        self.load_assembled(assembled := self.assemble(state), warns=not assembled.gaps)
+        assembled = self.assemble(state)
+        self.load_assembled(assembled, warns=not assembled.gaps)
         self.fill_gaps(assembled)
 
     def load_assembled(self, assembled: Assembled, *, warns: bool) -> None:

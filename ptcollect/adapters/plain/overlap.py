@@ -14,7 +14,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.dtensors import is_dtensor
-from ptcollect.foundation.options import Group, LossScale, Options
+from ptcollect.foundation.options import Group, LossScale, Options, RunOptions
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
 
@@ -82,7 +82,7 @@ def overlap(
             f"overlap({pipeline.as_typed}, ...): ranks would end with gradients that are not bitwise identical, so the "
             "replicas would drift apart; use a pipeline that gives all ranks the same result, such as average()"
         )
-    options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
+    options: RunOptions = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
     Options.read(options, reads_scale=False)
     refuse_fsdp1_shards("overlap", pipeline, layout, group)
     if module is not None and replicas == "broadcast":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from torch import nn
@@ -28,6 +27,7 @@ from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
+from ptcollect.interpreters.step.caller import AUXILIARY, Caller
 from ptcollect.stages.pipeline import Pipeline
 
 _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new parameter
@@ -86,7 +86,7 @@ def sync_grads(
     step, state = read_step(state), require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
-    state = reduce_gradients(pipeline, params, state, {**options, "probe": probe, "origin": ("sync_grads", pipeline)})
+    state = reduce_gradients(pipeline, params, state, options, Caller("sync_grads", pipeline, probe=probe))
     drift.report(probe, params)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
     if pipeline.communicates:
@@ -94,15 +94,16 @@ def sync_grads(
     return state
 
 
-def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
+def reduce_gradients(
+    pipeline: Pipeline, params: Leaves, state: State, options: RunOptions, caller: Caller = AUXILIARY
+) -> State:
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
     local_grads = {name: p.grad if p.requires_grad else None for name, p in params.items()}
-    writes: list[Callable[[], None]] = []
-    options = {"missing": "zeros", **options, "like": params, "deferred": writes}
-    grads, state = run_for_adapter(pipeline, local_grads, state, options)
-    run_deferred(writes)
-    write_gradients(params, grads)
-    return state
+    caller = caller._replace(like=params, defers_writes=True)
+    outcome = run_for_adapter(pipeline, local_grads, state, {"missing": "zeros", **options}, caller)
+    run_deferred(outcome.writes)
+    write_gradients(params, outcome.tree)
+    return outcome.state
 
 
 def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:

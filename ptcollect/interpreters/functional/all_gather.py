@@ -20,6 +20,7 @@ from ptcollect.foundation.torch_internals.func import may_be_traced, suspend_tra
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.ranks import active_ranks
 from ptcollect.interpreters.runtime import engine
+from ptcollect.interpreters.step.caller import AUXILIARY
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import BucketSpec
@@ -116,7 +117,7 @@ def _gather_lengths(
     with suspend_transforms():
         empty = {path: torch.empty(shapes[path], dtype=x.dtype, device=x.device) for path, x in leaves.items()}
         tree = {**dict.fromkeys(structure.paths), **empty, **structure.numbers}
-        lengths, _ = engine.run(stage, tree, None, {"group": group})
+        lengths = engine.run(stage, tree, None, {"group": group}, AUXILIARY).tree
         return {path: lengths[path].tolist() for path in leaves}
 
 
@@ -140,7 +141,7 @@ class StackRanks(Pipeline):
     axis: str | None = None
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        for path in context.structure.dtensors if context.structure else ():
+        for path in context.call.structure.dtensors if context.call.structure else ():
             raise PipelineError(f"all_gather: leaf {path!r} is a DTensor; pass its .to_local(), or call .full_tensor()")
         return {context.axis(self.axis, "all_gather"): paths}
 

@@ -72,8 +72,10 @@ class _BatchedReducer(Reducer):
             self.factory.check(options, n)
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
         pad = self._choose_padding(context)
-        ordered = sort_leaves(tree) if context._has_custom_code else tree
-        for spec in context.wire.buckets({path: leaf[0] for path, leaf in ordered.items()}, alone, context.streamed):
+        ordered = sort_leaves(tree) if context.call.custom.sorts_leaves else tree
+        for spec in context.wire.buckets(
+            {path: leaf[0] for path, leaf in ordered.items()}, alone, context.call.links.streamed
+        ):
             like = tree[spec.paths[0]]
             padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
             inside = comm_for(spec, like, context, self.axis, self.name, padding)

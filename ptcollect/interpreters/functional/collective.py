@@ -5,7 +5,7 @@ The backward, jvp and vmap rules call the same autograd function, so derivatives
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.traced import Rebuild, map_tensors, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.state.formats import make_state
 from ptcollect.foundation.state.layout import StageStates, key_stage_states, order_stage_states
 from ptcollect.interpreters.functional.batched import batch_ranks, split_batch
@@ -24,6 +25,7 @@ from ptcollect.interpreters.functional.stacked import compare_stacked, is_elemen
 from ptcollect.interpreters.functional.transposes import linearize
 from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.interpreters.runtime import engine
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
@@ -55,7 +57,8 @@ class _Section(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         outer = self.outer
-        inside = context.replace(step=outer.step, wire=outer.wire, structure=outer.structure, common=outer.common)
+        call = replace(context.call, structure=outer.call.structure)
+        inside = context.replace(step=outer.step, call=call, wire=outer.wire, common=outer.common)
         return await self.inner.apply(tree, state, inside)
 
 
@@ -77,7 +80,7 @@ class TracedCall:
     stage: Pipeline
     paths: tuple[str, ...]
     context: Context
-    options: Mapping[str, Any]
+    options: RunOptions
     call_number: int
     """Ranks compare it, so that they differentiate the same call."""
     layout: StateLayout
@@ -122,12 +125,15 @@ class TracedCall:
     def _perform_on_rank(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         role = "".join(f"the {kind} pass of " for kind in reversed(self.derivatives))
         section = _Section(pipeline, role, self.context)
+        tree, state = self._unflatten(section, tensors)
+        caller = Caller(stage_options=self.context.call.options, is_direct=True)
         try:
-            return self._flatten(section, *engine.run(section, *self._unflatten(section, tensors), self.options))
+            outcome = engine.run(section, tree, state, self.options, caller)
         except (TreeMismatchError, PeerLostError) as error:
             if role:
                 error.args = (f"in {role}{self.stage!r}, which all ranks must run for the same calls: {error}",)
             raise
+        return self._flatten(section, outcome.tree, outcome.state)
 
     def _perform_stacked(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         # `shard` rounds the mean of integers once, which one kernel per axis would not.

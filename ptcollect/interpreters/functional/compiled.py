@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import itertools
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, cast
 
@@ -21,7 +21,7 @@ from torch import Tensor
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import NAMESPACE
-from ptcollect.foundation.options import Options
+from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.checkpoint import has_per_rank_entries
 from ptcollect.foundation.state.formats import drop_owner, is_consolidated, make_state
 from ptcollect.foundation.state.layout import State
@@ -30,6 +30,7 @@ from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transfor
 from ptcollect.foundation.torch_internals.layouts import Layout, join_tree, split_tree
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Pipeline
 
@@ -55,8 +56,10 @@ def _raise_refusal(refusal: Any, *_: object) -> NoReturn:
 optree.register_pytree_node(cast("Any", _Refusal), _raise_refusal, _raise_refusal, namespace=NAMESPACE)
 
 
-def record(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
-    """Record a `Pipeline.update` call in the graph that is being traced."""
+def record(
+    pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], others: Sequence[object] = ()
+) -> tuple[Any, State]:
+    """Record a `Pipeline.update` call in the graph that is being traced. `others` are further arguments to check."""
     in_dynamo, state, group = torch.compiler.is_dynamo_compiling(), state or {}, options.get("group")
     options = {**options, "group": None, "donate": False}
     if in_dynamo and callable(options.get("loss_scale")):
@@ -64,7 +67,7 @@ def record(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[
     stages = {name: value for name, value in drop_owner(state).items() if name != "step"}
     has_counters = any(isinstance(leaf, _NUMBERS) for leaf in split_tree(stages, NAMESPACE)[0])
     leaves, layout = split_tree((tree, state, options), NAMESPACE)
-    obstacle = _find_obstacle(leaves, state, options)
+    obstacle = _find_obstacle([*leaves, *others], state, options)
     if not (obstacle or in_dynamo):
         obstacle = _find_frozen_value(state, options, has_counters=has_counters)
     # Reading an id makes the compiler guard on it.
@@ -215,11 +218,11 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
     # `make_fx` can vary these two only as tensors.
     numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
     step = {"step": int(state["step"])} if "step" in state else {}
-    run_options = options | numbers | {"group": group, "origin": ("compiled call", pipeline)}
-    tree, after = engine.run(pipeline, tree, (state | step) or None, run_options)
+    run_options: RunOptions = options | numbers | {"group": group}
+    outcome = engine.run(pipeline, tree, (state | step) or None, run_options, Caller("compiled call", pipeline))
     # `record` advances the step and names the owner.
-    stages = {name: value for name, value in drop_owner(after).items() if name != "step"}
-    outputs: Any = tree, state | stages, options
+    stages = {name: value for name, value in drop_owner(outcome.state).items() if name != "step"}
+    outputs: Any = outcome.tree, state | stages, options
     fit = functools.partial(_fit_result, taken={tensor.untyped_storage().data_ptr() for tensor in tensors})
     try:
         results = optree.tree_map(fit, given, outputs, none_is_leaf=True, namespace=NAMESPACE)

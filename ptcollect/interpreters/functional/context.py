@@ -14,6 +14,7 @@ from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.traced import inspect_values, may_have_derivative, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.interpreters.functional.collective import StateLayout, TracedCall, run_collective
 from ptcollect.interpreters.functional.ranks import differs_by_rank
@@ -49,7 +50,7 @@ class TracedContext(Context):
     """A context that communicates through differentiable torch operations, instead of requests to an interpreter."""
 
     lift: Callable[[Pipeline], Pipeline]
-    options: Mapping[str, Any]
+    options: RunOptions
     """The options for the calls to the engine."""
     call_number: int
     virtual_rank: Tensor | None
@@ -79,9 +80,7 @@ class TracedContext(Context):
         state_tensors, rebuild = split_tensors(state)
         layout = StateLayout(rebuild, rebuild)
         sizes = {name: Axis(0, axis.size) for name, axis in self.axes.items()}  # a batched rank must not outlive vmap
-        plain = Context(sizes, self.step, self.structure, self.wire, common=self.common)
-        plain.shows_overflow = self.shows_overflow
-        plain._has_custom_code = self._has_custom_code
+        plain = Context(sizes, self.step, self.call, self.wire, self.common)
         operation = TracedCall(stage, tuple(tree), plain, self.options, self.call_number, layout, is_dry=self.is_dry)
         results = run_collective(operation, self.virtual_rank, [*tree.values(), *state_tensors])
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])

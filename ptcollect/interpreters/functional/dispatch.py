@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -10,6 +9,7 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.traced import has_tangent, map_tensors
+from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_make_fx, in_transform, may_be_traced
@@ -17,67 +17,84 @@ from ptcollect.interpreters.functional import compiled, traced
 from ptcollect.interpreters.functional.ranks import active_ranks
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.caller import AUXILIARY, Caller, Outcome
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Pipeline
 
-record = compiled.record
+_DIRECT = "direct call"
 
 
-def run(
-    pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], *, is_direct: bool = True
-) -> tuple[Any, State]:
-    """Run `pipeline` on `tree` synchronously, and return the result and the new state."""
-    eager_options = _mark_direct(pipeline, options) if is_direct else options
-    if not ("differentiable" in options or may_be_traced()):
-        return engine.run(pipeline, tree, state, eager_options)
-    if not _needs_tracing(tree, state, options):
-        if not in_make_fx():
-            return engine.run(pipeline, tree, state, eager_options)
-        # A single rank sends nothing, so with a constant step the tracer may look inside a call that keeps no tensors.
-        is_constant = state is not None and list(state) == ["step"] and isinstance(state["step"], int)
-        records = pipeline.needs_group and (not is_constant or _has_peers(options))
-        return (record if records else engine.run)(pipeline, tree, state, options)
-    _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
-    if options.get("differentiable") is False:
-        tree, state, options = map_tensors(torch.detach, (tree, state, options))
-    return traced.run(pipeline, tree, state, options)
+def run_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
+    """Run a user's own call of `pipeline`, and return the result and the new state."""
+    outcome = _route_call(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
+    return outcome.tree, outcome.state
 
 
-@eager
-def run_for_adapter(
-    pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]
-) -> tuple[Any, State]:
-    """`Pipeline.update` with the options that only adapters may pass; see `Options`."""
-    return run(pipeline, tree, state, options, is_direct=False)
-
-
-def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
-    """Begin one call on the communication thread."""
+def start_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
+    """Begin a user's own call of `pipeline` on the communication thread."""
     _refuse_make_fx(pipeline, options, "start() of", "use update")
-    if _needs_tracing(tree, state, options):
+    if _needs_derivative(tree, state, options):
         raise PipelineError(
             f"{pipeline!r}.start() runs on another thread, so it does not support autograd or torch.func; use "
             "update() instead"
         )
-    return engine.start(pipeline, tree, state, _mark_direct(pipeline, options))
+    return engine.start(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
 
 
-def _mark_direct(pipeline: Pipeline, options: Mapping[str, Any]) -> dict[str, Any]:
-    return {**options, "is_direct": True, "origin": ("direct call", pipeline)}
+def record_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
+    """Record a user's own call of `pipeline` as one operator of a compiled graph."""
+    return compiled.record(pipeline, tree, state, options)
 
 
-def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:
+@eager
+def run_for_adapter(
+    pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller = AUXILIARY
+) -> Outcome:
+    """Run the call that an adapter describes with `caller`."""
+    return _route_call(pipeline, tree, state, options, caller)
+
+
+def _route_call(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
+    is_ordinary = not ("differentiable" in options or may_be_traced())
+    if is_ordinary:
+        return engine.run(pipeline, tree, state, options, caller)
+
+    traced_caller = AUXILIARY if caller.is_direct else caller  # the results of a direct call are hidden from tracers
+    if _needs_derivative(tree, state, options):
+        _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
+        if options.get("differentiable") is False:
+            tree, state, options = map_tensors(torch.detach, (tree, state, options))
+        return traced.run(pipeline, tree, state, options, traced_caller)
+    if in_make_fx():
+        return _run_under_make_fx(pipeline, tree, state, options, traced_caller)
+    return engine.run(pipeline, tree, state, options, caller)
+
+
+def _run_under_make_fx(
+    pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller
+) -> Outcome:
+    # A single rank sends nothing, so with a constant step the tracer may look inside a call that keeps no tensors.
+    is_constant = state is not None and list(state) == ["step"] and isinstance(state["step"], int)
+    if not pipeline.needs_group or (is_constant and not _has_peers(options)):
+        return engine.run(pipeline, tree, state, options, caller)
+    # The operator has no `Caller`, so it refuses an adapter's own objects as it does any that is not a tensor.
+    adapter_objects = [each for each in (caller.meter, caller.pipeline) if each is not None]
+    tree, state = compiled.record(pipeline, tree, state, options, adapter_objects)
+    return Outcome(tree, state, [])
+
+
+def _refuse_make_fx(pipeline: Pipeline, options: RunOptions, what: str, fix: str) -> None:
     if in_make_fx() and pipeline.needs_group and (active_ranks.get() or _has_peers(options)):
         raise PipelineError(
             f"make_fx cannot record {what} {pipeline!r}; {fix}, or trace the code before and after the call separately"
         )
 
 
-def _has_peers(options: Mapping[str, Any]) -> bool:
+def _has_peers(options: RunOptions) -> bool:
     return position(axes_of(options.get("group")))[1] > 1
 
 
-def _needs_tracing(tree: Any, state: State | None, options: Mapping[str, Any]) -> bool:
+def _needs_derivative(tree: Any, state: State | None, options: RunOptions) -> bool:
     differentiable = options.get("differentiable")
     if differentiable is not None and not isinstance(differentiable, bool):
         raise TypeError(f"differentiable: expected True or False, got {differentiable!r}")

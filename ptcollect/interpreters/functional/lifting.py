@@ -30,8 +30,8 @@ from ptcollect.reducers.broadcast import broadcast
 from ptcollect.reducers.push_sum import PushSum
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
+from ptcollect.stages.custom.inner_calls import init_added_leaves
 from ptcollect.stages.global_norm import ClipByGlobalNorm
-from ptcollect.stages.inner_checks import init_added_leaves
 from ptcollect.stages.maps import scale_leaf
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
@@ -127,7 +127,7 @@ class _TracedFeedback(Opaque):
     """Error feedback with a straight-through derivative, which treats the codecs as lossless."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        inputs = dict(tree), init_added_leaves(self.inner, tree, state, context) if context._callers else state
+        inputs = dict(tree), init_added_leaves(self.inner, tree, state, context) if context._enclosing else state
         constant_tree, constant_state = map_tensors(torch.detach, inputs)
         values = await super().apply(constant_tree, constant_state, context)
         if not any(map(may_have_derivative, split_tensors(inputs)[0])):

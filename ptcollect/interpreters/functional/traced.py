@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
@@ -28,8 +27,8 @@ from ptcollect.foundation.leaves.traced import (
     split_tensors,
 )
 from ptcollect.foundation.leaves.tree import Donated, Leaves
-from ptcollect.foundation.options import Options
-from ptcollect.foundation.state.formats import drop_owner, read_step
+from ptcollect.foundation.options import Options, RunOptions
+from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.interpreters.functional.context import TracedContext, TracedNonFinite
@@ -37,8 +36,9 @@ from ptcollect.interpreters.functional.lifting import lift
 from ptcollect.interpreters.functional.ranks import active_ranks, copy_to_ranks
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of, members_of
-from ptcollect.interpreters.step.agreement import Endpoint
-from ptcollect.interpreters.step.call import CallSteps, Inputs
+from ptcollect.interpreters.step.call import CallSteps, Inputs, Outputs
+from ptcollect.interpreters.step.caller import Caller, Outcome
+from ptcollect.interpreters.step.endpoint import Endpoint
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.void_steps import build_skipped_step, warn_of_nan
 from ptcollect.stages.comm.context import Axis, Context
@@ -50,12 +50,12 @@ _call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
 """A group, or the first dim of a mesh -> all members -> their traced calls. A new group counts from zero."""
 
 
-def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
+def run(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
     """Run `Pipeline.update` in a form that autograd and `torch.func` can trace."""
     try:
-        next(drive(_TracedSteps(pipeline, options, read_step(state)).run(tree, state), _refuse_request))
+        next(drive(_TracedSteps(pipeline, state, options, caller).run(tree), _refuse_request))
     except StopIteration as end:
-        return cast("tuple[Any, State]", end.value)
+        return cast("Outcome", end.value)
     raise AssertionError("internal error: a pipeline tried to send a message while torch traced it; please report this")
 
 
@@ -92,8 +92,9 @@ class _Handshake(Pipeline):
 class _TracedSteps(CallSteps):
     is_traced = True
 
-    def __init__(self, pipeline: Pipeline, given: Mapping[str, Any], step: int | None) -> None:
-        self.virtual, self.weight = active_ranks.get(), given.get("weight")
+    def __init__(self, pipeline: Pipeline, state: State | None, given: RunOptions, caller: Caller) -> None:
+        self.virtual = active_ranks.get()
+        self.weight: Any = given.get("weight")
         weight = 1.0 if isinstance(self.weight, Tensor) else self.weight  # a tensor is checked in `read`
         options = Options.read({**given, "weight": weight, "donate": False, "differentiable": False})
         axes: dict[str | None, Axis] = {None: Axis(0, 1)}
@@ -106,14 +107,13 @@ class _TracedSteps(CallSteps):
             axes = {name: Axis(0, size) for name, size in self.virtual.sizes.items()}
         elif pipeline.needs_group:
             axes = axes_of(options.group)
-        super().__init__(pipeline, Endpoint(axes, "this rank"), options, None, step)
+        super().__init__(pipeline, state, Endpoint(axes, "this rank"), options, caller)
         self.compares = self.compares and self.virtual is None
-        self.variables: set[str] = set()  # see `Options.variables`
 
-    def read(self, tree: Any, state: State | None) -> Inputs:
+    def read(self, tree: Any) -> Inputs:
         if self.virtual is not None:  # a checkpoint would give every rank the state of the first
-            state = drop_owner(self.pipeline.checked_state(state))
-        inputs = super().read(tree, state)
+            self.state = drop_owner(self.pipeline.checked_state(self.state))
+        inputs = super().read(tree)
         for path in inputs.structure.dtensors:
             raise PipelineError(f"leaf {path!r}: a DTensor is not differentiable through a pipeline; pass .to_local()")
         weight = self.weight
@@ -123,103 +123,117 @@ class _TracedSteps(CallSteps):
             raise ValueError(f"weight: expected the number of samples as a finite, non-negative scalar, got {weight}")
         self.options = dataclasses.replace(self.options, weight=weight)
         # The derivative of an expanded leaf need not repeat where its values do.
-        inputs.leaves = {path: x.contiguous() if 0 in x.stride() else x for path, x in inputs.leaves.items()}
+        leaves = {path: x.contiguous() if 0 in x.stride() else x for path, x in inputs.leaves.items()}
+        stage_states = inputs.stage_states
         if self.virtual is not None:
-            batch = functools.partial(copy_to_ranks, rank=self.virtual.rank)
-            inputs.stage_states = map_tensors(batch, inputs.stage_states)
-        inputs.context = TracedContext(
+            stage_states = map_tensors(functools.partial(copy_to_ranks, rank=self.virtual.rank), stage_states)
+        return inputs._replace(leaves=leaves, stage_states=stage_states, context=self._trace_context(inputs.context))
+
+    def _trace_context(self, context: Context) -> TracedContext:
+        return TracedContext(
             self.endpoint.axes if self.virtual is None else self.virtual.locate_rank(),
-            inputs.context.step,
-            inputs.structure,
-            nonfinite=None if inputs.context.nonfinite is None else TracedNonFinite(),
+            context.step,
+            context.call,
+            nonfinite=None if context.nonfinite is None else TracedNonFinite(),
             lift=lift,
-            options={"group": self.options.group, "check": self.options.check, "is_direct": True},
+            options={"group": self.options.group, "check": self.options.check},
             call_number=0,
             virtual_rank=None if self.virtual is None else self.virtual.rank,
         )
-        return inputs
 
     async def report(self, error: Exception) -> None:
         if self.compares:
-            self._shake_hands({"failure": None}, 0, [error])
+            self._shake_hands({"failure": None}, 0, frozenset(), [error])
 
-    async def agree(self, inputs: Inputs) -> None:
-        own_variables = self._find_variables(inputs)
-        self.variables.update(own_variables)
+    async def agree(self, inputs: Inputs) -> Inputs:
+        inputs = inputs._replace(variables=self._find_variables(inputs))
         if self.compares:
-            own = inputs.leaves
-            tree = dict.fromkeys(inputs.structure.paths) | {path: make_placeholder(x) for path, x in own.items()}
-            agreed = self._shake_hands(tree, inputs.context.step, [])
-            inputs.leaves = {path: own.get(path, leaf) for path, leaf in agreed.items() if leaf is not None}
-            if torch.is_grad_enabled() and not in_transform():  # the peers will wait for this rank in backward
-                for path in (self.variables - own_variables) & select_floating(inputs.leaves).keys():
-                    inputs.leaves[path] = inputs.leaves[path].detach().requires_grad_()
-            if len(inputs.leaves) > len(own) and inputs.stage_states:
-                inputs.stage_states = self.pipeline.follow(inputs.stage_states, inputs.leaves)
+            inputs = self._compare_with_peers(inputs)
         if self.sends and self.virtual is None:
-            dims = members_of(self.options.group)
-            counts, members = _call_counts.setdefault(dims[0].group, Counter()), tuple(d.global_ranks for d in dims)
-            counts[members] += 1
-            inputs.context = inputs.context.replace(call_number=counts[members])
+            inputs = inputs._replace(context=inputs.context.replace(call_number=self._count_call()))
+        return inputs
 
-    async def guard(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Leaves, StageStates]:
-        context, found = cast("TracedContext", inputs.context), cast("TracedNonFinite | None", inputs.context.nonfinite)
+    def _compare_with_peers(self, inputs: Inputs) -> Inputs:
+        placeholders = {path: make_placeholder(leaf) for path, leaf in inputs.leaves.items()}
+        tree = dict.fromkeys(inputs.structure.paths) | placeholders
+        agreed = self._shake_hands(tree, inputs.context.step, inputs.variables, [])
+        leaves = {path: inputs.leaves.get(path, leaf) for path, leaf in agreed.tree.items() if leaf is not None}
+        if torch.is_grad_enabled() and not in_transform():  # the peers will wait for this rank in backward
+            for path in (agreed.variables - inputs.variables) & select_floating(leaves).keys():
+                leaves[path] = leaves[path].detach().requires_grad_()
+        stage_states = self._extend_states(inputs, leaves)
+        return inputs._replace(leaves=leaves, stage_states=stage_states, variables=agreed.variables)
+
+    def _count_call(self) -> int:
+        """Count this traced call on its group, and return its number."""
+        dims = members_of(self.options.group)
+        counts = _call_counts.setdefault(dims[0].group, Counter())
+        members = tuple(dim.global_ranks for dim in dims)
+        counts[members] += 1
+        return counts[members]
+
+    def wrap_pipeline(self, inputs: Inputs, context: Context) -> tuple[Pipeline, Context]:
+        pipeline, context = super().wrap_pipeline(inputs, context)
+        return lift(pipeline), context
+
+    async def guard(self, inputs: Inputs, outputs: Outputs) -> Outputs:
+        leaves, context = outputs.leaves, cast("TracedContext", outputs.context)
+        found = cast("TracedNonFinite | None", context.nonfinite)
         if found is None:
-            return outputs, stage_states
-        for path in select_floating(outputs).keys() - frozenset[str]().union(*inputs.sent.values()):
-            found.look([path], outputs[path])
-        floating = select_floating(outputs).keys()
+            return outputs
+        floating = select_floating(leaves).keys()
+        for path in floating - frozenset[str]().union(*inputs.sent.values()):
+            found.look([path], leaves[path])
         propagated_axes = {axis for axis, paths in inputs.sent.items() if self.pipeline.consensus and floating <= paths}
         # An empty sum of the outputs has their batch dims, whether or not this rank has found anything.
-        flag = sum((x.detach().flatten()[:0].bool().sum().cpu() for x in outputs.values()), found.flag.long())
+        flag = sum((x.detach().flatten()[:0].bool().sum().cpu() for x in leaves.values()), found.flag.long())
         skipped = context.sum_over([axis for axis in context.axes if axis not in propagated_axes], flag) > 0
         if not inspect_values(torch.any, skipped):
-            return outputs, stage_states
-        filled, unchanged = build_skipped_step(self.pipeline, outputs, inputs.stage_states, context)
+            return outputs
+        filled, unchanged = build_skipped_step(self.pipeline, leaves, inputs.stage_states, context)
         if self.options.loss_scale is None:
             warn_of_nan(self.pipeline)
         if inspect_values(torch.all, skipped):
-            return dict(filled), unchanged
-        return self._select(skipped, (dict(filled), unchanged), (dict(outputs), stage_states))
+            return Outputs(dict(filled), unchanged, context)
+        leaves, stage_states = self._select(skipped, (dict(filled), unchanged), (dict(leaves), outputs.stage_states))
+        return Outputs(leaves, stage_states, context)
 
-    def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
-        outputs = outputs | {path: outputs[path].detach() for path in self._find_constants(outputs)}
+    def rebuild(self, inputs: Inputs, outputs: Outputs) -> Outcome:
+        constants = self._find_constants(outputs.leaves, inputs.variables)
+        leaves = outputs.leaves | {path: outputs.leaves[path].detach() for path in constants}
         given = set(map(find_storage, inputs.leaves.values()))
-        private = Donated({path: fresh_copy(x) if find_storage(x) in given else x for path, x in outputs.items()})
-        if self.virtual is not None:  # unlike a scalar, a batch on the CPU cannot be combined with device tensors
-            private.update({path: private[path].to(self.virtual.rank.device) for path in inputs.structure.numbers})
-        tree, state = super().rebuild(inputs, private, stage_states)
-        return tree, state if self.virtual is None else drop_owner(state)
+        private = Donated({path: fresh_copy(x) if find_storage(x) in given else x for path, x in leaves.items()})
+        if self.virtual is None:
+            return super().rebuild(inputs, outputs._replace(leaves=private))
+        # Unlike a scalar, a batch on the CPU cannot be combined with device tensors.
+        private.update({path: private[path].to(self.virtual.rank.device) for path in inputs.structure.numbers})
+        outcome = super().rebuild(inputs, outputs._replace(leaves=private))
+        return outcome._replace(state=drop_owner(outcome.state))
 
-    def _find_variables(self, inputs: Inputs) -> set[str]:
+    def _find_variables(self, inputs: Inputs) -> frozenset[str]:
         """Return the paths of the input leaves that may need a derivative on this rank.
 
         If the sample weight or the state may need one, all paths are returned.
         """
         if any(map(may_have_derivative, split_tensors((self.weight, inputs.stage_states))[0])):
-            return set(inputs.structure.paths)
-        return {path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf)}
+            return frozenset(inputs.structure.paths)
+        return frozenset(path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf))
 
-    def _find_constants(self, outputs: Leaves) -> set[str]:
+    def _find_constants(self, outputs: Leaves, variables: frozenset[str]) -> set[str]:
         """Return the results that are known to have no derivative with respect to the inputs of any rank."""
         knows_peers = self.compares or not self.sends or self.virtual is not None
         is_leafwise = all(stage.leafwise and not stage.runs_user_code for stage in self.pipeline.all_stages())
-        return outputs.keys() - self.variables if knows_peers and is_leafwise else set()
+        return outputs.keys() - variables if knows_peers and is_leafwise else set()
 
     def _needs_routes(self, structure: Any) -> bool:
         return not self.is_local_step
 
-    def _shake_hands(self, tree: Any, step: int, error: list[Exception]) -> Any:
-        options = {
-            "group": self.options.group,
-            "missing": self.options.missing,
-            "traced_pipeline": self.pipeline,
-            "variables": self.variables,
-            "origin": ("traced call", self.pipeline),
-            "dense_bytes": 0,
-        }
+    def _shake_hands(self, tree: Any, step: int, variables: frozenset[str], error: list[Exception]) -> Outcome:
+        pipeline = self.pipeline
+        options: RunOptions = {"group": self.options.group, "missing": self.options.missing}
+        caller = Caller("traced call", pipeline, dense_bytes=0, traced_pipeline=pipeline, variables=variables)
         with suspend_transforms():
-            return engine.run(_Handshake(self.pipeline, error), tree, {"step": step}, options)[0]
+            return engine.run(_Handshake(pipeline, error), tree, {"step": step}, options, caller)
 
     def _select(self, skipped: Tensor, if_skipped: Any, otherwise: Any) -> tuple[Leaves, StageStates]:
         def select(one: Any, other: Any) -> Any:

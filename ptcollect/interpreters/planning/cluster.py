@@ -12,7 +12,7 @@ from torch import Tensor
 from ptcollect.foundation.value import whole_number
 from ptcollect.interpreters.planning.link import Link
 from ptcollect.interpreters.planning.network import members
-from ptcollect.interpreters.step.agreement import Endpoint
+from ptcollect.interpreters.step.endpoint import Endpoint
 from ptcollect.stages.comm.context import Axis
 from ptcollect.stages.comm.nodes import Nodes
 from ptcollect.stages.pipeline import Pipeline

@@ -12,6 +12,7 @@ import optree
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.options import Check
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.planning.link import Link
@@ -60,7 +61,7 @@ class Load:
         return self.has_local_rounds and not self.has_all_reduce
 
 
-def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, check: str) -> Load:
+def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, check: Check) -> Load:
     """Simulate one call of `pipeline` on rank 0, and return its network, GPU and host work.
 
     Raises:

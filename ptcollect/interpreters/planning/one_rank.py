@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.options import Options
+from ptcollect.foundation.options import Check, Options
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import canonical
@@ -23,7 +23,8 @@ from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.planning.link import Link
 from ptcollect.interpreters.planning.network import members
 from ptcollect.interpreters.planning.speed import Speeds
-from ptcollect.interpreters.step.call import call
+from ptcollect.interpreters.step.call import CallSteps
+from ptcollect.interpreters.step.caller import AUXILIARY
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.traffic import Traffic
@@ -94,7 +95,7 @@ class OneRank(Tracer):
         self._free: defaultdict[str, float] = defaultdict(float)  # from when on a port is free
         self._last = 0.0  # when the last rank that shares a port has its message
 
-    def run(self, pipeline: Pipeline, tree: Any, state: State | None, check: str) -> None:
+    def run(self, pipeline: Pipeline, tree: Any, state: State | None, check: Check) -> None:
         """Simulate one call of `pipeline` on this rank, accumulating its time and traffic.
 
         Raises:
@@ -104,7 +105,8 @@ class OneRank(Tracer):
         endpoint.assume_round_trip(self.link._find_longest_latency(self.cluster.size))
         reply: Any = None
         with use_tracer(self):
-            for reply in drive(call(pipeline, tree, state, endpoint, Options(check=check)), self._post):
+            call = CallSteps(pipeline, state, endpoint, Options(check=check), AUXILIARY)
+            for reply in drive(call.run(tree), self._post):
                 self._wait(reply.stage, reply.at)
         if reply is not None:
             self._wait(reply.stage, self._last)

@@ -15,7 +15,7 @@ from typing_extensions import TypeVar
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.traced import has_tangent, strip_derivatives
-from ptcollect.foundation.options import LossScale, Options
+from ptcollect.foundation.options import LossScale, Options, RunOptions
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
@@ -25,7 +25,8 @@ from ptcollect.interpreters.planning.link import Link, refuse_rate
 from ptcollect.interpreters.planning.network import Network, Waiting, WaitingForAll, WaitingForMail, members
 from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Span, Timeline
-from ptcollect.interpreters.step.call import call
+from ptcollect.interpreters.step.call import CallSteps
+from ptcollect.interpreters.step.caller import AUXILIARY
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.schedule import Posted, Task, drive
@@ -150,7 +151,7 @@ def simulate(
             states = [pipeline.init(tree, differentiable=False) for tree in trees]
     refuse_rate("simulate", link)
     network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
-    same = {"loss_scale": loss_scale, "missing": missing, "check": check}
+    same: RunOptions = {"loss_scale": loss_scale, "missing": missing, "check": check}
     options = [read_options(pipeline, {**same, "weight": None if weights is None else weights[r]}) for r in range(n)]
     calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
     if link is None:
@@ -189,7 +190,8 @@ def _run(ranks: Sequence[_Rank], clock: Clock | None = None) -> dict[str, Any]:
                 "simulate: deadlock, no rank can continue; every send needs a matching receive, and all ranks must "
                 f"run the same collectives\n{waiting}"
             )
-        trees, states = map(list, zip(*(rank.result for rank in ranks), strict=True))
+        trees = [rank.result.tree for rank in ranks]
+        states = [rank.result.state for rank in ranks]
         return {"trees": trees, "states": states, **by_rank([rank.traffic for rank in ranks])}
     finally:
         for rank in ranks:
@@ -217,7 +219,8 @@ class _Rank:
         self.traffic = Traffic()
         self.started: defaultdict[range, int] = defaultdict(int)
         self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
-        self.steps: Generator[Posted, None, Any] = drive(call(pipeline, tree, state, endpoint, options), self._post)
+        call = CallSteps(pipeline, state, endpoint, options, AUXILIARY)
+        self.steps: Generator[Posted, None, Any] = drive(call.run(tree), self._post)
         self.handle: Waiting | None = None
         self.ended = False
         self.result: Any = None

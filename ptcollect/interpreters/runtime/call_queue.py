@@ -23,8 +23,9 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.runtime.threads import Worker
 from ptcollect.interpreters.step.arrivals import Arrivals, check_no_open_pass
+from ptcollect.interpreters.step.caller import Outcome
 
-Steps: TypeAlias = Generator[None, None, tuple[Any, State]]
+Steps: TypeAlias = Generator[None, None, Outcome]
 """A call. An inline one yields when it needs gradients that backward has not delivered; others never yield."""
 
 

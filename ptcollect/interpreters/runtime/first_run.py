@@ -7,9 +7,9 @@ import math
 
 import torch
 
-from ptcollect.foundation.options import Options
 from ptcollect.interpreters.runtime.group_set import GroupSet
 from ptcollect.interpreters.runtime.streams import find_first_device
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.kernels.self_check import verdicts
 from ptcollect.stages.comm.context import position
@@ -21,11 +21,11 @@ logger = logging.getLogger("ptcollect")
 _MAX_LINES = 16  # for each group; a loop may build another pipeline at every step
 
 
-def log_first_run(options: Options, groups: GroupSet, tree: object) -> None:
+def log_first_run(caller: Caller, groups: GroupSet, tree: object) -> None:
     """Log how the user's pipeline has just run on `tree`, unless that has been done."""
-    if options.origin is None or not groups.dims or not logger.isEnabledFor(logging.INFO):
+    adapter, pipeline = caller.name, caller.pipeline
+    if pipeline is None or not groups.dims or not logger.isEnabledFor(logging.INFO):
         return
-    adapter, pipeline = options.origin
     if (adapter, pipeline.as_typed) in groups.logged or len(groups.logged) >= _MAX_LINES:
         return
     ranks, nodes = position(groups.endpoint.axes)[1], groups.endpoint.nodes

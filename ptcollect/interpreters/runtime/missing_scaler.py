@@ -13,6 +13,7 @@ from ptcollect.foundation.heap import list_grad_scalers
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.torch_internals.optimizers import has_scaled, has_unscaled
 from ptcollect.interpreters.runtime.streams import find_leaves
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.stages.pipeline import Pipeline
 
 _CLIPPING = ("clip_by_value", "clip_by_global_norm")
@@ -20,12 +21,12 @@ _reported: WeakSet[Any] = WeakSet()
 _stages: Any = WeakIdKeyDictionary()  # by pipeline, which may be unhashable
 
 
-def warn_of_missing_scaler(pipeline: Pipeline, tree: Any, options: Options) -> None:
+def warn_of_missing_scaler(pipeline: Pipeline, tree: Any, options: Options, caller: Caller) -> None:
     """Warn if a GradScaler was not passed as ``loss_scale`` and a clipping or custom stage may see scaled gradients.
 
     The warning is issued once per GradScaler.
     """
-    if options.loss_scale is not None or options.on_weights:
+    if options.loss_scale is not None or caller.stage_options.wire.on_weights:
         return
     if (stage := _stages.get(pipeline)) is None:
         stage = _stages[pipeline] = _describe_affected_stage(pipeline)

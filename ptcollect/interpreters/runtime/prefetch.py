@@ -22,9 +22,10 @@ from ptcollect.foundation.state.layout import (
     order_stage_states,
     update_leaf_entries,
 )
+from ptcollect.interpreters.step.caller import Outcome
 from ptcollect.stages.pipeline import Pipeline
 
-Submit: TypeAlias = "Callable[[Pipeline, Leaves, State], Future[tuple[Leaves, State]]]"
+Submit: TypeAlias = "Callable[[Pipeline, Leaves, State], Future[Outcome]]"
 """Queues a call after all calls submitted before it."""
 
 
@@ -34,7 +35,7 @@ class Begun:
 
     pipeline: Pipeline
     tree: Leaves
-    outcome: Future[tuple[Leaves, State]]
+    outcome: Future[Outcome]
     meter: object
     """The meter of the handle that started the call, if any."""
 
@@ -69,8 +70,8 @@ class Prefetched:
         call = self._find_or_start(pipeline, tree, state, step)
         self.calls.remove(call)
         with span("wait for {!r}", pipeline):
-            out, new_state = call.outcome.result()
-        return out, update_leaf_entries(state, order_stage_states(pipeline.state_names, new_state), tree)
+            outcome = call.outcome.result()
+        return outcome.tree, update_leaf_entries(state, order_stage_states(pipeline.state_names, outcome.state), tree)
 
     def _find_or_start(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> Begun:
         found = next((call for call in self.calls if call.matches_call(pipeline, tree)), None)

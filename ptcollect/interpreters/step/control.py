@@ -16,7 +16,9 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
-from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins
+from ptcollect.interpreters.step.agreement import Proposal, agree, agree_with_twins
+from ptcollect.interpreters.step.caller import Caller
+from ptcollect.interpreters.step.endpoint import Endpoint
 from ptcollect.stages.comm.context import Context, position
 from ptcollect.stages.stage_internals import Sent
 
@@ -50,7 +52,7 @@ class Reply(NamedTuple):
     """What `Control.exchange` has returned."""
 
 
-async def run_control(control: Control, endpoint: Endpoint, options: Options) -> Reply:
+async def run_control(control: Control, endpoint: Endpoint, options: Options, caller: Caller) -> Reply:
     """Run `control` on one rank."""
     context = Context(endpoint.axes, find_nodes=endpoint.find_nodes, twins=endpoint.twins)
     failure = PipelineError(control.failure) if control.failure else None
@@ -59,12 +61,14 @@ async def run_control(control: Control, endpoint: Endpoint, options: Options) ->
     if position(endpoint.axes)[1] > 1:
         routes = dict.fromkeys(context.axes, frozenset(control.flags)) if control.routes is None else control.routes
         paths = tuple(sorted_paths(frozenset[str]().union(*routes.values())))
-        proposal = Proposal(control.caller, endpoint, options, control.step, leaves, paths, tuple(routes), failure)
-        leaves = await agree(proposal, context)
+        proposal = Proposal(
+            control.caller, endpoint, options, caller, control.step, leaves, paths, tuple(routes), failure
+        )
+        leaves, _ = await agree(proposal, context)
         if context.twins is not None:
             await agree_with_twins(proposal, context.twins)
-        if options.probe is not None and options.probe.may_differ:
-            await options.probe.find_difference(context)
+        if caller.probe is not None and caller.probe.may_differ:
+            await caller.probe.find_difference(context)
     elif failure is not None:
         raise failure
     result = None if control.exchange is None else await control.exchange(context)

@@ -31,7 +31,7 @@ def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Contex
     """
     return (
         context.nonfinite is not None
-        and context.unguarded is None
+        and context.call.custom.unguarded is None
         and len(context.axes) == 1
         and can_defer_results(sender)
         and all(stage.engine_hints.never_fails for stage in rest)

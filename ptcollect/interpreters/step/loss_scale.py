@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -27,7 +27,7 @@ from ptcollect.foundation.leaves.dtypes import (
 )
 from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.leaves.tree import Donated, Leaves
-from ptcollect.foundation.options import Options
+from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.torch_internals import copy_each, divide_each, scale_each
 from ptcollect.stages.chain import Chain
@@ -39,7 +39,7 @@ _ANY_SCALE = 2.0
 """Stands for a scale whose value is not needed. That there is one still matters: it lets a float16 sum overflow."""
 
 
-def read_options(pipeline: Pipeline, options: Mapping[str, Any]) -> Options:
+def read_options(pipeline: Pipeline, options: RunOptions) -> Options:
     """Validate the options of a pipeline call, and return them as `Options`.
 
     A GradScaler's scale is read only if `pipeline` needs its value, because reading it synchronizes with the device.
@@ -79,13 +79,13 @@ def apply_loss_scale(
         scale = _ANY_SCALE
     dtypes = {path: leaf.dtype for path, leaf in like.items()}
     if not is_traced and can_stay_scaled(pipeline, scale, set(dtypes.values())):
-        return pipeline, context.replace(wire=replace(context.wire, loss_scale=scale, leaf_scale=scale))
+        return pipeline, context.replace(wire=context.wire.replace(loss_scale=scale, leaf_scale=scale))
     # Custom code may keep the tensors that it returns.
     owns_result = not any(stage.runs_user_code for stage in pipeline.all_stages())
     stages = Unscale(scale, is_traced), *pipeline.sequence(), Rescale(scale, is_traced, dtypes, owns_result)
     # Widened leaves are still sent scaled and in their own dtype.
     narrow = {path: leaf for path, leaf in like.items() if has_little_range(leaf.dtype)}
-    return Chain(stages), context.replace(wire=replace(context.wire, loss_scale=scale).like(narrow))
+    return Chain(stages), context.replace(wire=context.wire.replace(loss_scale=scale).like(narrow))
 
 
 def _needs_scale(pipeline: Pipeline) -> bool:

@@ -42,7 +42,7 @@ class Description:
     rank: str = ""
     """Which rank this is, for messages."""
     role: str = ""
-    """See `Options.role`."""
+    """See `Role`."""
     position: int | None = None
     """See `Proposal.position`."""
     devices: dict[str, str] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class Description:
     has_buckets: bool = False
     """See `Proposal.has_buckets`."""
     variables: Sequence[str] = ()
-    """See `Options.variables`."""
+    """See `Caller.variables`."""
     strides: dict[str, Sequence[int]] = field(default_factory=dict)
     """The strides of the leaves that are not contiguous."""
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable
 
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.interpreters.step.agreement import Endpoint
+from ptcollect.interpreters.step.endpoint import Endpoint
 from ptcollect.interpreters.step.meter import Meter, list_meters, lock
 from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.stages.comm.collectives import Collective
@@ -64,8 +64,8 @@ def measure_dense_means(
     sizes = {path: leaf.nbytes for path, leaf in leaves.items()}
     if (twins := context.twins) is not None:
         sizes |= {path: sizes[path] // twins.size for path in twins.paths if path in sizes}
-    if context._halved:
-        sizes |= {path: sizes[path] // 2 for path in context._halved if path in sizes}
+    if context.call.halved:
+        sizes |= {path: sizes[path] // 2 for path in context.call.halved if path in sizes}
     if not pipeline.uneven:
         return {tuple(sent): steps * sum(sizes.values())}
     groups = group_paths_by_axes(sent, sizes, context.axes)

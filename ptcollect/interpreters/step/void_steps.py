@@ -27,7 +27,7 @@ async def should_skip_step(pipeline: Pipeline, out: Leaves, sent: Sent, context:
     floating = select_floating(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
     for path in floating - frozenset[str]().union(*sent.values()):
         context.nonfinite.look([path], out[path].values() if out[path].is_sparse else out[path])
-    is_in_payload = pipeline.consensus and context.unguarded is None
+    is_in_payload = pipeline.consensus and context.call.custom.unguarded is None
     covered_axes = {axis for axis, paths in sent.items() if is_in_payload and floating <= paths}
     flag_axes = [axis for axis, place in context.axes.items() if place.size > 1 and axis not in covered_axes]
     found = bool(context.nonfinite.found())

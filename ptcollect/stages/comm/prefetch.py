@@ -13,9 +13,9 @@ async def run_or_collect(
     pipeline: Any, tree: Leaves, state: StageStates, step: int, context: Context
 ) -> tuple[Leaves, StageStates]:
     """Return the result of `pipeline` on `tree`: from the prefetcher if there is one, or else by running it now."""
-    if context.prefetcher is None:
+    if context.call.links.prefetcher is None:
         return await context.replace(step=step).apply(pipeline, tree, state)
-    out, new_state = context.prefetcher.result(pipeline, tree, state, step)
+    out, new_state = context.call.links.prefetcher.result(pipeline, tree, state, step)
     if context.nonfinite is not None:
         context.nonfinite.look_at_leaves(out)
     return out, new_state

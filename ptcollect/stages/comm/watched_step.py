@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
+
+C = TypeVar("C")
 
 
-def watch_step(context: Any, report: Callable[[], None]) -> None:
-    """Make `context` and its copies call `report` when custom code reads their step."""
-    context._watched_step = context.step, report
-    vars(context).pop("step", None)
+def watch_step(context: C, report: Callable[[], None]) -> C:
+    """Return a copy of `context` that calls `report` when custom code reads its step, as its own copies do."""
+    original: Any = context
+    copy: C = original.replace(_watched_step=(original.step, report))
+    vars(copy).pop("step", None)
+    return copy
 
 
 class WatchedStep:

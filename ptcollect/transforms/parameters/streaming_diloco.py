@@ -138,10 +138,10 @@ class StreamingDiLoCo(OuterRounds):
     def _prefetch(self, inner: Pipeline, state: State, steps: range, context: Context) -> None:
         """Start sending the model fragments scheduled for `steps` in the background, skipping any already started."""
         for step in steps:
-            if context.prefetcher is not None and self.round_schedule.find_sent_fragment(step) is not None:
+            if context.call.links.prefetcher is not None and self.round_schedule.find_sent_fragment(step) is not None:
                 exchange = InnerCall(self, inner, step, context.wire.sharding)
                 messages = _select_messages(inner, state, step)
-                context.prefetcher.begin(exchange, messages, state["inner"], step // self.every)
+                context.call.links.prefetcher.begin(exchange, messages, state["inner"], step // self.every)
 
     def _merge_migrated(self, tree: Leaves, state: State, fragment: int) -> Leaves:
         """Blend the local parameters of `fragment` with the global ones, to finish a round from an old checkpoint.

@@ -1,29 +1,15 @@
-"""Check what a custom transform passes to the built-in stages inside it, and how it treats its state."""
+"""Check what a custom transform passes to the built-in stages inside it."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
-from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.foundation.leaves.traced import split_tensors
 from ptcollect.foundation.leaves.tree import Leaves, sort_leaves
 from ptcollect.foundation.state.layout import StageStates, State
-from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
-
-
-class Caller(NamedTuple):
-    """A record of a running custom transform, used to validate its calls to built-in stages.
-
-    It holds the transform, the pipeline that the transform wraps, and the codec that was active on entry.
-    """
-
-    transform: Stage
-    inner: Pipeline
-    codec: Codec | None
 
 
 def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: Context) -> None:
@@ -41,9 +27,12 @@ def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: C
 def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, context: Context) -> StageStates:
     """Return the `states` of a built-in stage, with initial entries for leaves that a custom transform has added."""
     stage = pipeline.wrapper or pipeline
-    if context.structure is None or not stage.stateful or stage.name in ("momentum", "skip_nonfinite"):
-        return states  # these pass on a leaf that has no state
-    known = set(context.structure.paths)
+    structure = context.call.structure
+    if structure is None or not stage.stateful:
+        return states
+    if stage.name in ("momentum", "skip_nonfinite"):  # these pass on a leaf that has no state
+        return states
+    known = set(structure.paths)
     added = {path: leaf for path, leaf in tree.items() if path not in known}
     try:
         return pipeline.follow(states, added) if added else states
@@ -56,7 +45,8 @@ def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, con
 
 def check_leaf_order(stage: Stage, tree: Leaves, context: Context) -> None:
     """Warn if the custom transform `stage` gets leaves that another has reordered, and not just added to."""
-    known = set(context.structure.paths if context.structure else ())
+    structure = context.call.structure
+    known = set(structure.paths if structure else ())
     original = {path: leaf for path, leaf in tree.items() if path in known}
     if sort_leaves(original) is not original:
         warn_caller(
@@ -68,13 +58,8 @@ def check_leaf_order(stage: Stage, tree: Leaves, context: Context) -> None:
         )
 
 
-def list_versions(state: State) -> list[tuple[int, int]]:
-    """Return the identity and version counter of each tensor in `state`. Inference tensors have no counter."""
-    return [(id(x), 0 if x.is_inference() else tensor_version(x)) for x in split_tensors(state)[0]]
-
-
 def _check_codec(compress: Any, context: Context) -> None:
-    caller = next((each for each in reversed(context._callers) if each.codec is not context.codec), None)
+    caller = next((each for each in reversed(context._enclosing) if each.codec is not context.codec), None)
     if caller is None or context.codec in (None, compress.select_codec(context.step)):
         return
     between = list(caller.inner.all_stages(until=type(compress)))
@@ -87,7 +72,7 @@ def _check_codec(compress: Any, context: Context) -> None:
 
 
 def _check_shapes(stage: Stage, tree: Leaves, state: State, context: Context) -> None:
-    suspects = [each.transform for each in context._callers if not each.transform.elementwise]
+    suspects = [each.transform for each in context._enclosing if not each.transform.elementwise]
     if not suspects:  # as between FSDP2's shards, where a state has shapes of its own
         return
     sums = [state.get(key, {}) for key, merge in stage.merges.items() if merge == "sum"]

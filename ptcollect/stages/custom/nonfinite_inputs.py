@@ -2,67 +2,45 @@
 
 A custom stage may send signs or votes, which cannot represent NaN. With loss scaling, the ranks therefore exchange one
 small message that says which inputs were not finite. On NCCL, that message is an all-reduce on the GPU. Without loss
-scaling, the custom stage's result is used as is, unless a transform finds NaN in its new state (`Wrapped.apply`).
+scaling, the custom stage's result is used as is, unless a transform finds NaN in its new state (`transforms.py`).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
-from weakref import WeakSet
 
 import torch
 from torch import Tensor
 
-from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
-from ptcollect.stages.comm.watched_step import watch_step
-from ptcollect.stages.hidden_values import mark_leaves, restore_nan
+from ptcollect.stages.custom.marks import mark_leaves, restore_nan
 from ptcollect.stages.partition import Partition
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
 
-_warned: WeakSet[type] = WeakSet()
+
+def find_unguarded_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> frozenset[str]:
+    """Return the leaves among `paths` whose NaN may enter the state without skipping the step."""
+    _, dropped = _route_leaves(pipeline, paths, step)
+    return dropped.union(pipeline.buffer_paths)
 
 
-def watch_inputs(
-    pipeline: Pipeline, paths: frozenset[str], context: Context, weight: float | Tensor | None, *, is_traced: bool
+def expose_overflows(
+    pipeline: Pipeline, paths: frozenset[str], step: int, weight: float | Tensor | None, *, is_traced: bool
 ) -> Pipeline:
-    """Return `pipeline`, wrapped if necessary so that custom stages cannot hide NaN or Inf in the inputs.
+    """Return `pipeline`, wrapped so that its custom stages cannot hide NaN or Inf in the leaves `paths`.
 
-    This also sets up `context`. The inputs of a rank whose `weight` is 0 are ignored.
+    The inputs of a rank whose `weight` is 0 are ignored.
     """
-    context._has_custom_code = True
-    if not pipeline.stateful:
-        watch_step(context, partial(_warn_of_constant_step, pipeline))
-    if pipeline.may_store_nan and (is_traced or any(isinstance(each, Pipeline) for each in pipeline.keepers)):
-        context.shows_overflow = True  # only a transform in an ordinary call checks its state
-    hidden, dropped = _route_leaves(pipeline, paths, context.step)
-    if context.shows_overflow and pipeline.needs_marks:
-        marks = Marks(pipeline, hidden.difference(pipeline.buffer_paths), weight, is_traced)
-        # Shared beside the payload, the marks would deadlock a reducer whose ranks make unequal numbers of requests.
-        return Chain((_RecordMarks(marks), *pipeline.sequence(), _ShareMarks(marks)))
-    if pipeline.may_store_nan and not context.shows_overflow:
-        context.unguarded = dropped.union(pipeline.buffer_paths)
-    return pipeline
-
-
-def _warn_of_constant_step(pipeline: Pipeline) -> None:
-    stages = [stage for stage in pipeline.all_stages() if not stage.is_builtin]
-    kinds = {type(stage) for stage in stages}
-    if kinds.issubset(_warned) or any(stage.round_schedule for stage in stages):  # Schedule(1) is right at any step
-        return
-    _warned.update(kinds)
-    warn_caller(
-        f"a stage of {pipeline.as_typed} reads context.step, which stays 0 because no stage counts the steps; declare "
-        "uses_step = True in its class. This is harmless if its result does not depend on the step",
-        RuntimeWarning,
-    )
+    hidden, _ = _route_leaves(pipeline, paths, step)
+    marks = Marks(pipeline, hidden.difference(pipeline.buffer_paths), weight, is_traced)
+    # Shared beside the payload, the marks would deadlock a reducer whose ranks make unequal numbers of requests.
+    return Chain((_RecordMarks(marks), *pipeline.sequence(), _ShareMarks(marks)))
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
@@ -121,7 +99,7 @@ class Marks:
             if not paths or context.axes[axis].size == 1:
                 continue
             device = tree[paths[0]].device
-            if self.is_traced or (axis, device.type) in context.streamed:
+            if self.is_traced or (axis, device.type) in context.call.links.streamed:
                 marks |= await _sum_marks(marks, paths, device, context, axis)
             else:
                 found = await any_of(paths, _read_marks(marks), context.along([axis]))
