@@ -18,7 +18,8 @@ from ptcollect.foundation.value import refuse_tree
 from ptcollect.reducers.between_shards import gather_at_once, sum_own_row
 from ptcollect.reducers.factory import name_op
 from ptcollect.reducers.shard_rows import join_padded, join_rows, list_widths, run_by_columns, write_shards
-from ptcollect.stages.comm.buckets import Bucket, reduce_buckets
+from ptcollect.stages.comm.bucket_io import Bucket
+from ptcollect.stages.comm.buckets import reduce_buckets
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.hints import EngineHints
@@ -143,7 +144,7 @@ class ScatterRows(_Half):
         comm.codec, padding = fit_row(comm.codec, list_widths(leaves, comm.size))
         ranks, divisor = tuple(range(comm.size)), comm.size if is_mean else 1
         shard = await sum_own_row(join_padded(leaves, comm.size, padding), comm, ranks, divisor)
-        if is_mean and comm._has_codec and leaves[0].dtype in SATURATED:
+        if is_mean and comm._wire.codec is not None and leaves[0].dtype in SATURATED:
             shard = Saturating(leaves[0].dtype).cast(shard)
         zero_each(leaves)
         write_shards(leaves, comm.rank, padding.split(shard))

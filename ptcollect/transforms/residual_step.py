@@ -11,7 +11,7 @@ from ptcollect.codecs.cast import cast_saturating
 from ptcollect.foundation.leaves.dtypes import fresh_copy, match_strides, wide_dtype
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
-from ptcollect.stages.comm.buckets import HALVES
+from ptcollect.stages.comm.bucket_io import HALVES
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.residual import Residuals
 from ptcollect.stages.pipeline import Pipeline

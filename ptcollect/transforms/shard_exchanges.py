@@ -14,7 +14,7 @@ from ptcollect.codecs.stacks import has_gpu_kernel, sum_packets
 from ptcollect.reducers.all_to_all import gather_results, scatter_chunks, sum_in_rank_order
 from ptcollect.reducers.averaging import split_among_ranks
 from ptcollect.reducers.by_collectives import is_lossless
-from ptcollect.stages.comm.buckets import Bucket
+from ptcollect.stages.comm.bucket_io import Bucket
 from ptcollect.stages.comm.chunk import Chunk
 from ptcollect.stages.comm.requests import Packet
 from ptcollect.stages.comm.result_packets import ResultPackets, count_aligned_bytes
@@ -59,7 +59,7 @@ def offer_packets(x: Chunk, bucket: Bucket) -> ResultPackets | None:
     The packets may replace the decoded values only if that changes no bit of the result or of the residual.
     """
     comm = x.comm
-    if comm._has_codec or x.numel % comm.size or not comm.dtype.is_floating_point:
+    if comm._wire.codec is not None or x.numel % comm.size or not comm.dtype.is_floating_point:
         return None
     # Decoding into bfloat16 leaves rounds as sending does, but only the shard's owner may record that error.
     is_bfloat16 = bucket.tensors[0].dtype == torch.bfloat16 and comm.codec == Cast(torch.bfloat16)

@@ -5,6 +5,8 @@ The tests cover channels_last and bfloat16 tensors, and writes to gradients that
 
 import contextlib
 import copy
+import gc
+import weakref
 from dataclasses import dataclass
 
 import pytest
@@ -16,7 +18,7 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.codecs import Hop, Row
 from ptcollect.kernels.dispatch import try_hop
-from ptcollect.stages.comm import buckets
+from ptcollect.stages.comm import bucket_io
 from tests.support import oracle
 from tests.support.combinations import by_pairs
 from tests.support.hops import KEY, Case, assert_matches_eager, assert_same_bits, draw_values, kernels_off, seeded
@@ -109,9 +111,9 @@ def test_results_are_written_into_the_gradients_without_a_bucket_copy(rank, n, e
         model.zero_grad()
         with pytest.MonkeyPatch.context() as patch:
             for owner, copier in (
-                (buckets, "_allocate_results"),
-                (buckets, "round_result"),
-                (buckets.Bucket, "pack_leaves"),
+                (bucket_io, "_allocate_results"),
+                (bucket_io, "round_result"),
+                (bucket_io.Bucket, "_flatten_leaves"),
             ):
                 patch.setattr(owner, copier, refuse_copy)
             wrapped(batches[rank]).square().sum().backward()
@@ -206,3 +208,25 @@ def test_shard_with_inter_node_compression_matches_eager_bitwise(dtype, op):
             run = pc.simulate(pipeline, trees, pc.simulate(pipeline, trees, axes=axes).states, axes=axes)
         outcomes.append([run.trees, [state["error_feedback"] for state in run.states]])
     assert oracle.same_bits(*outcomes)
+
+
+def test_a_comm_that_outlives_its_bucket_neither_holds_nor_changes_the_residual():
+    comms = []
+
+    @pc.reducer
+    async def gathered_avg(x, comm):
+        comms.append(comm)
+        data = await comm.all_gather(comm.encode(x).data)
+        return sum(comm.decode(pc.Packet(part, len(x))) for part in data.chunk(comm.size)) / comm.size
+
+    pipeline = pc.chain(pc.error_feedback(), pc.compress("int8"), gathered_avg())
+    run = pc.simulate(pipeline, [{"w": torch.linspace(rank, 7, 100)} for rank in range(2)])
+    states = copy.deepcopy(run.states)
+    for comm in comms:
+        comm.encode(torch.linspace(0, 1000, 100))
+    oracle.same_state(run.states[0], states[0], "state")
+
+    residual = weakref.ref(run.states[0]["error_feedback"]["residual"]["w"])
+    del run
+    gc.collect()
+    assert residual() is None

@@ -20,7 +20,8 @@ from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.chain import Chain
-from ptcollect.stages.comm.buckets import HALVES, comm_for
+from ptcollect.stages.comm.bucket_io import HALVES
+from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.residual import Residuals
 from ptcollect.stages.pipeline import Pipeline

@@ -87,6 +87,7 @@ class Residual:
 
     def __init__(self, row: Row) -> None:
         self.row = row
+        self.is_released = False
         self._written: list[tuple[int, int]] = []
 
     def claim(self, start: int, stop: int) -> tuple[Row, bool]:
@@ -111,3 +112,8 @@ class Residual:
                 zero_each(self.row[done:begin].split())
             done = max(done, end)
         self._written.append((start, stop))
+
+    def release(self) -> None:
+        """Drop the buffer. Later encodings record no error."""
+        self.is_released = True
+        del self.row

@@ -25,6 +25,8 @@ class SpanResidual:
         previous: their residuals from the last step, in any layout.
     """
 
+    is_released = False  # see `Residual.release`
+
     def __init__(self, leaves: Sequence[Tensor], previous: Sequence[Tensor | Spans]) -> None:
         self._shapes = [leaf.shape for leaf in leaves]
         self._dtype, self._device = wide_dtype(leaves[0].dtype), leaves[0].device
