@@ -1,0 +1,89 @@
+"""What a custom transform can do with its context, and which calls run the checks of custom code."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import ptcollect as pc
+
+GRADS = [{"b": torch.full((3,), rank + 1.0), "a": torch.full((2,), 10.0 * rank)} for rank in range(2)]
+
+
+def run_with(inspect_context):
+    """Return what `inspect_context` returns on the first of two simulated ranks."""
+    found = []
+
+    @pc.transform(consensus=True)
+    async def look(tree, reduce, context):
+        found.append(inspect_context(context))
+        return await reduce(tree)
+
+    pc.simulate(pc.chain(look(), pc.ring_reduce()), GRADS, loss_scale=4.0)
+    return found[0]
+
+
+IN_0_8 = {
+    "window": 32 << 20,
+    "measured": {},
+    "allocators": {},
+    "streamed": frozenset(),
+    "prefetcher": None,
+    "keeps_spans": False,
+    "shows_overflow": True,
+    "unguarded": None,
+}
+"""The values that release 0.8 gives in `run_with`."""
+
+
+def test_the_fields_of_earlier_releases_still_read():
+    assert run_with(lambda context: {name: getattr(context, name) for name in IN_0_8}) == IN_0_8
+    assert run_with(lambda context: context.structure.paths) == ("a", "b")
+
+
+@pytest.mark.parametrize("name", [*IN_0_8, "structure"])
+def test_replacing_an_earlier_field_changes_only_the_copy(name):
+    def replace(context):
+        before, copy = getattr(context, name), context.replace(**{name: "new"}).replace(step=3)
+        return getattr(copy, name), getattr(context, name) is before
+
+    assert run_with(replace) == ("new", True)
+
+
+def test_an_assigned_field_reaches_the_copies():
+    def assign(context):
+        context.step, context.window = 7, 1 << 20
+        copy = context.replace()
+        return copy.step, copy.call.window
+
+    assert run_with(assign) == (7, 1 << 20)
+
+
+def test_unknown_names_are_errors():
+    with pytest.raises(AttributeError, match="'Context' object has no attribute 'world_size'"):
+        run_with(lambda context: context.world_size)
+    with pytest.raises(TypeError, match="unexpected keyword argument 'world_size'"):
+        run_with(lambda context: context.replace(world_size=2))
+
+
+def list_custom_checks(pipeline):
+    """Return the names of the functions in `stages/custom/` that a step of `pipeline` calls."""
+    names = set()
+
+    def record(frame, event, _):
+        if event == "call" and Path(frame.f_code.co_filename).parts[-3:-1] == ("stages", "custom"):
+            names.add(frame.f_code.co_name)
+
+    sys.setprofile(record)
+    try:
+        pc.simulate(pipeline, GRADS)
+    finally:
+        sys.setprofile(None)
+    return names
+
+
+def test_only_a_pipeline_with_custom_code_runs_its_checks():
+    builtin = pc.chain(pc.momentum(0.5), pc.error_feedback(), pc.bucketize(), pc.compress("sqrt8"), pc.ring_reduce())
+    assert list_custom_checks(builtin) == set()
+    assert "apply_with_checks" in list_custom_checks(pc.chain(pc.stateless(dict), builtin))
