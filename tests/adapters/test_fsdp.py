@@ -24,6 +24,7 @@ from torch.utils.checkpoint import checkpoint
 import ptcollect as pc
 from tests.support import oracle
 from tests.support.gathering import gather_objects
+from tests.support.pages import read_blocks
 from tests.support.platforms import LOOPBACK, needs_hash_store
 from tests.support.ranks import in_turn, on_ranks
 
@@ -471,6 +472,8 @@ def test_examples_in_the_mesh_docs_match_single_process_training(rank: int, n: i
         title: "\n".join(re.findall(r"^```python\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL))
         for title, body in zip(parts[::2], parts[1::2], strict=True)
     }
+    blocks = read_blocks(PAGE.with_name("checkpoints.md"), "python")
+    (code["Checkpoints"],) = (block.text for block in blocks if "per_rank()" in block.text)
     page: dict[str, Any] = {"torch": torch, "dist": dist, "pc": pc, "init_device_mesh": init_device_mesh}
 
     def run(title: str) -> None:
@@ -504,6 +507,7 @@ def test_examples_in_the_mesh_docs_match_single_process_training(rank: int, n: i
     run("Checkpoints")
     assert_identical(page["handle"].state, before)
     run("DiLoCo between sharded replicas")
+    assert page["handle"].pipeline == pc.recipes.diloco(100), "the page says to save this handle"
     assert measure_error() < 2e-3, measure_error()  # equal replicas do not change
 
 
