@@ -137,3 +137,9 @@ def test_code_lines_fit_the_page_width():
         if len(line) > WIDTH
     ]
     assert not wide, "\n".join(wide)
+
+
+def test_the_limits_page_opens_with_a_short_list_of_what_rules_the_library_out():
+    first_section = read_prose(DOCS / "limits.md").split("\n## ")[1]
+    assert first_section.startswith("When not to use ptcollect")
+    assert len(first_section.split()) <= 250

@@ -19,7 +19,7 @@ SETUP, *BLOCKS = (block.text for block in read_blocks(DOCS / "methods.md", "pyth
 
 
 def set_up(rank):
-    names = {}
+    names = {"DistributedDataParallel": DistributedDataParallel}  # for use_ddp
     torch.manual_seed(1 + rank)
     with mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="2"):
         exec(re.sub(r"dist\.init_process_group.*", "", SETUP), names)
