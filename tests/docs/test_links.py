@@ -89,12 +89,10 @@ def test_troubleshooting_quotes_real_messages():
     assert [message for message in messages if message not in source] == []
 
 
-def test_the_gallery_has_every_example():
-    page = (DOCS / "gallery.md").read_text(encoding="utf-8")
-    programs = {
-        path.name for path in (ROOT / "examples").glob("*.py") if "\ndef main(" in path.read_text(encoding="utf-8")
-    }
-    assert not {name for name in programs if f"examples/{name}" not in page}
+def test_the_index_of_the_examples_lists_every_file_once():
+    page = (ROOT / "examples" / "README.md").read_text(encoding="utf-8")
+    listed = re.findall(r"\[(\w+\.py)\]\(\1\)", page)
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "examples").glob("*.py"))
 
 
 def test_every_reducer_has_a_message_diagram():
@@ -104,7 +102,7 @@ def test_every_reducer_has_a_message_diagram():
 
 
 def test_pictures_exist_and_are_shown():
-    pages = {page: page.read_text(encoding="utf-8") for page in [ROOT / "README.md", *DOCS.rglob("*.md")]}
+    pages = {page: page.read_text(encoding="utf-8") for page in PAGES}
     shown = {
         (page.parent / path).resolve()
         for page, text in pages.items()
