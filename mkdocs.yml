@@ -34,6 +34,7 @@ nav:
       - Planning: planning.md
       - Commands and variables: commands.md
       - Benchmarks: benchmarks.md
+      - Predictions: predictions.md
   - Research:
       - Derivatives and virtual ranks: functional.md
       - Custom stages: extending.md

@@ -101,14 +101,14 @@ def list_step_bounds(job: Job, row: dict[str, Any]) -> Iterator[Bound]:
             yield Bound(f"{title}: predicted step", compute_step_ratio(row, program, "slow"), job.max_ratio)
 
 
-def format_steps(rows: list[dict[str, Any]]) -> str:
+def format_steps(rows: list[dict[str, Any]], programs: tuple[str, ...] = PROGRAMS) -> str:
     def format_cell(row: dict[str, Any], program: str) -> str:
         if program not in row["seconds"]:
             return ""
         return format_host_ratios(*(compute_step_ratio(row, program, host) for host in ("fast", "slow")))
 
-    lines = [[row["title"], *(format_cell(row, program) for program in PROGRAMS)] for row in rows]
-    return table(["Predicted step over torch's, fast / slow host", *(TITLES[each] for each in PROGRAMS)], lines)
+    lines = [[row["title"], *(format_cell(row, program) for program in programs)] for row in rows]
+    return table(["Predicted step over torch's, fast / slow host", *(TITLES[each] for each in programs)], lines)
 
 
 def average_flat(grads: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -14,8 +14,14 @@ from benchmarks.pages.charts import draw_step_times
 from benchmarks.pages.summaries import SUMMARIES
 from benchmarks.pages.tables import TABLES
 
-PAGE = ROOT / "docs" / "benchmarks.md"
-PAGES_WITH_TABLES = (ROOT / "README.md", PAGE, ROOT / "docs" / "compression.md", *sorted(RESULTS_DIR.glob("*.md")))
+DOCS = ROOT / "docs"
+PAGES_WITH_TABLES = (
+    ROOT / "README.md",
+    DOCS / "benchmarks.md",
+    DOCS / "predictions.md",
+    DOCS / "compression.md",
+    *sorted(RESULTS_DIR.glob("*.md")),
+)
 MARKED_TABLE = re.compile(r"(<!-- table: (\w+) -->).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -31,4 +37,4 @@ def update_tables() -> None:
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     update_tables()
-    draw_step_times(PAGE.parent / "images" / "link_speed.svg")
+    draw_step_times(DOCS / "images" / "link_speed.svg")

@@ -1,4 +1,4 @@
-"""Run the timings that docs/benchmarks.md lists again, and update the pages and the README. Needs root and vde.
+"""Repeat the manual's measurements and predictions, and update the pages and the README. Needs root and vde.
 
 It takes about 110 minutes on an idle machine with two cores and 16 GB. A benchmark that fails or misses a target does
 not stop the others, and makes the exit code 1.
@@ -15,11 +15,13 @@ from benchmarks.pages.sources import TIMINGS
 
 
 def main() -> int:
-    commands = {source.command.split()[0]: source.command for source in TIMINGS}
+    names = list(dict.fromkeys(source.name for source in TIMINGS))
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=commands, default=list(commands))
+    parser.add_argument("--only", nargs="+", choices=names, default=names)
+    selected = parser.parse_args().only
+    commands = [source.command for source in TIMINGS if source.name in selected]
     failed = []
-    for command in [*(commands[name] for name in parser.parse_args().only), "page"]:
+    for command in [*commands, "page"]:
         print(f"python -m benchmarks {command}", flush=True)
         if subprocess.run([sys.executable, "-m", "benchmarks", *command.split()], cwd=ROOT, check=False).returncode:
             failed.append(command)

@@ -12,13 +12,18 @@ from benchmarks.harness.hooks import read_results
 class Source(NamedTuple):
     title: str
     command: str
-    """What follows ``python -m benchmarks``. Its first word also names the file in results/."""
+    """What follows ``python -m benchmarks``."""
     keys: str | None = ""
-    """A pattern for the entries of that file that the page shows; None if the whole file is one entry."""
+    """A pattern for the entries of the results that the page shows; None if the whole file is one entry."""
+
+    @property
+    def name(self) -> str:
+        """The name of the benchmark, and of its file in results/."""
+        return self.command.split()[0]
 
 
 SITE_CONTENDERS = ("torchft_16", "float32", "int8")
-ON_MAIN_PAGE = (
+MEASURED = (
     Source("Training step", "link_speed --save"),
     Source("Four bits, and LoRA", "finetune_smol --save"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
@@ -28,16 +33,19 @@ ON_MAIN_PAGE = (
         f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",
         "|".join(SITE_CONTENDERS),
     ),
+    Source("The README's programs", "finetune_readme --save"),
+    Source("A call of the README's chain", "readme_chain --only calls --save", "calls"),
+    Source("Sharded optimizers", "sharded_step --save", "100mbit"),
+    Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
+    Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),
+)
+PREDICTED = (
     Source("Predicted step times", "predicted_steps --save"),
     Source("The host's time", "host_time --save"),
     Source("One machine without NVLink", "one_machine --save"),
     Source("Nodes without NVLink", "pcie_nodes --save"),
-    Source("The README's chain", "readme_chain --save"),
-    Source("The README's programs", "finetune_readme --save"),
-    Source("Sharded optimizers", "sharded_step --save", "100mbit"),
-    Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
-    Source("Sharded optimizers, on GPUs", "sharded_step --predict --save", "predicted"),
-    Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),
+    Source("The README's chain", "readme_chain --only steps --save", "steps"),
+    Source("Sharded optimizers", "sharded_step --predict --save", "predicted"),
 )
 IN_RESULTS = (
     Source("FSDP2", "shards", "1gbit|loopback"),
@@ -46,13 +54,15 @@ IN_RESULTS = (
     Source("Two nodes", "finetune_nodes --save"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )
-TIMINGS = ON_MAIN_PAGE + IN_RESULTS
+TIMINGS = MEASURED + PREDICTED + IN_RESULTS
 
 
 def list_source_rows(sources: Iterable[Source]) -> Iterator[list[str]]:
-    """Yield a table row for each benchmark in `sources`: its title, its command, and the commits at which it ran."""
-    for title, command, keys in sources:
-        results = read_results(command.split()[0])
+    """Yield a table row for each benchmark in `sources`: its title, command, commits and torch releases."""
+    for source in sources:
+        title, command, keys = source
+        results = read_results(source.name)
         runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]
         commits = {re.sub(r"^(\w{7})\w*", r"`\1`", run["machine"]["revision"]) for run in runs}
-        yield [title, f"`{command}`", ", ".join(sorted(commits))]
+        releases = {run["machine"]["torch"].removesuffix("+cpu") for run in runs}
+        yield [title, f"`{command}`", ", ".join(sorted(commits)), ", ".join(sorted(releases))]

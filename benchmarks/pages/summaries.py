@@ -1,4 +1,4 @@
-"""Build the summary tables of benchmark results for the README and docs/benchmarks.md.
+"""Build the summary tables of benchmark results for the README and the manual.
 
 This module also builds the other tables that the `remeasure` command updates. The rest are in `tables.py`.
 """
@@ -15,7 +15,7 @@ from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
-from benchmarks.pages.sources import IN_RESULTS, ON_MAIN_PAGE, SITE_CONTENDERS, list_source_rows
+from benchmarks.pages.sources import IN_RESULTS, MEASURED, PREDICTED, SITE_CONTENDERS, Source, list_source_rows
 from benchmarks.pages.tables import format_shards, format_table
 from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
@@ -36,7 +36,7 @@ SITE_TITLES = {
 
 def add_source(table: str, title: str) -> str:
     """Append to `table` the command and the commits with which the benchmark called `title` was run."""
-    ((command, commits),) = (row[1:] for row in list_source_rows(IN_RESULTS) if row[0] == title)
+    ((command, commits),) = (row[1:3] for row in list_source_rows(IN_RESULTS) if row[0] == title)
     return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}."
 
 
@@ -100,6 +100,11 @@ def format_nodes() -> str:
     return add_source(format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows), "Two nodes")
 
 
+def format_readme_chain(models: tuple[str, ...], programs: tuple[str, ...]) -> str:
+    rows = [row for row in read_results("readme_chain")["steps"]["rows"] if row["title"].startswith(models)]
+    return readme_chain.format_steps(rows, programs)
+
+
 def format_readme_programs() -> str:
     rows = finetune_readme.list_rows(read_results("finetune_readme")["programs"]["runs"])
     return format_table(finetune_readme.HEADER, rows)
@@ -151,13 +156,13 @@ def format_headlines() -> str:
     return format_table(["Measure", *map(name_contender, hooks)], rows)
 
 
-def format_sources() -> str:
-    """Return a table of the commands and commits that produced the results in docs/benchmarks.md.
+def format_sources(sources: tuple[Source, ...]) -> str:
+    """Return a table of the commands, commits and torch releases that produced the results of a page of the manual.
 
     The tables in results/ are not listed, because each is followed by its own command and commit.
     """
-    rows = list_source_rows(ON_MAIN_PAGE)
-    return format_table(["Results", "`python -m benchmarks`", "Commit"], rows, text_columns=3)
+    header = ["Results", "`python -m benchmarks`", "Commit", "torch"]
+    return format_table(header, list_source_rows(sources), text_columns=4)
 
 
 SUMMARIES = {
@@ -176,7 +181,10 @@ SUMMARIES = {
     "nodes": format_nodes,
     "pcie_nodes": lambda: pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]),
     "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
-    "readme_chain": lambda: readme_chain.format_steps(read_results("readme_chain")["steps"]["rows"]),
+    # The table `predicted_steps` has `attach` for Llama 1B and GPT-2.
+    "readme_chain_llama": lambda: format_readme_chain(("Llama 1B",), ("hook", "ring", "loop", "flat")),
+    "readme_chain_gpt2": lambda: format_readme_chain(("GPT-2",), ("hook", "ring", "loop")),
+    "readme_chain_small": lambda: format_readme_chain(("ResNet-50", "LoRA"), ("hook", "ring", "loop", "attach")),
     "host_time": lambda: host_time.format_costs(read_results("host_time")["costs"]["jobs"]),
     "plan_host_time": format_plan_host_time,
     "readme_programs": format_readme_programs,
@@ -186,5 +194,6 @@ SUMMARIES = {
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,
     "goodput": format_goodput,
-    "sources": format_sources,
+    "sources": lambda: format_sources(MEASURED),
+    "prediction_sources": lambda: format_sources(PREDICTED),
 }

@@ -1,4 +1,4 @@
-"""docs/benchmarks.md and the README agree with the committed results."""
+"""The tables of the manual and the README agree with the committed results."""
 
 from __future__ import annotations
 
