@@ -51,7 +51,7 @@ class Program(NamedTuple):
 
 def read_programs() -> dict[str, Program]:
     """Extract the code examples from README.md, and return a `Program` for each key of `TITLES`."""
-    loop, hook, stage = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
+    loop, stage, hook = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
     (pipeline,) = re.findall(r"^pipeline = .*\n", loop, re.MULTILINE)
     (call,) = map(textwrap.dedent, re.findall(r"backward\(\)\n(.*?) *optimizer\.step", loop, re.DOTALL))
     (ddp,) = re.findall(r"^model = .*\n", hook, re.MULTILINE)

@@ -17,3 +17,11 @@ def replace_call(program: str, setup: str) -> str:
     """
     (call,) = re.findall(r"backward\(\)\n((?:.*\n){4}) *optimizer\.step", program)
     return add_before_loop(program.replace(call, ""), setup)
+
+
+def paste_in_order(program: str, *snippets: str) -> str:
+    """Add each snippet before the loop. One that registers a hook also replaces the explicit synchronization."""
+    for snippet in snippets:
+        paste = replace_call if "register_comm_hook" in snippet else add_before_loop
+        program = paste(program, snippet)
+    return program

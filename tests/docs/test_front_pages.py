@@ -1,4 +1,4 @@
-"""Tests the README's example, the package's long description, and the code in the diagram of docs/index.md."""
+"""Tests the README's programs, the package's long description, and the opening and diagram of docs/index.md."""
 
 import re
 import shutil
@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from tests.docs.edits import add_before_loop, replace_call
+from tests.docs.edits import add_before_loop, paste_in_order, replace_call
 from tests.support.gathering import gather_objects
 from tests.support.pages import DOCS, ROOT, read_blocks
 from tests.support.platforms import LOOPBACK
@@ -17,7 +17,9 @@ from tests.support.scripts import run
 
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
-TRAIN, HOOK, STAGE = (block.text for block in read_blocks(README, "py"))
+(OPENING,) = (block.text for block in read_blocks(README, "python"))
+TRAIN, *SNIPPETS = (block.text for block in read_blocks(README, "py"))
+STAGE, HOOK = SNIPPETS
 ATTACH_PIPELINE, ATTACH_NAME = (f"{call}\n" for call in re.findall(r"`(pc\.attach.*?)`", TEXT))
 EDITED = {
     "loop": TRAIN,
@@ -26,7 +28,20 @@ EDITED = {
     "stage": add_before_loop(TRAIN, STAGE),
     "overlap": replace_call(TRAIN, ATTACH_PIPELINE),
     "attach": replace_call(TRAIN, ATTACH_NAME),
+    "hook and stage": paste_in_order(OPENING + TRAIN, *SNIPPETS),
+    "overlap and stage": replace_call(add_before_loop(TRAIN, STAGE), ATTACH_PIPELINE),
 }
+
+
+def test_the_first_page_of_the_site_has_the_opening_of_the_readme():
+    opening, heading, _ = TEXT.partition("## In a training loop")
+    assert heading
+    assert (DOCS / "index.md").read_text(encoding="utf-8").startswith(opening.replace("](docs/", "]("))
+
+
+def test_the_readme_explains_every_stage_of_its_programs():
+    chains = "\n".join(re.findall(r"pc\.chain\((.*)\)", OPENING + TRAIN))
+    assert set(re.findall(r"pc\.(\w+\(.*?\))", chains)) == set(re.findall(r"^\| `(.*?)` \|", TEXT, re.MULTILINE))
 
 
 def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
@@ -50,8 +65,9 @@ def test_the_readme_example_averages_gradients_across_ranks(rank: int, n: int, e
     local, _ = take_first_step(replace_call(TRAIN, ""))
     mean = torch.stack(gather_objects(local)).mean(0)
     assert (local - mean).abs().max() > 1
+    assert mean.abs().max() > 2  # so the result shows whether the custom stage has run
     grads, params = take_first_step(EDITED[edit])
-    torch.testing.assert_close(grads, mean.clamp(-1, 1) if edit == "stage" else mean, rtol=0, atol=0.08)
+    torch.testing.assert_close(grads, mean.clamp(-1, 1) if edit.endswith("stage") else mean, rtol=0, atol=0.08)
     assert torch.equal(*gather_objects(params))
 
 
@@ -69,7 +85,7 @@ def test_the_long_description_has_no_relative_links(tmp_path, monkeypatch):
     assert metadata["Description-Content-Type"] == "text/markdown"
     assert re.findall(r"\]\((.*?)\)", description) == ["https://example.com/a#b"]
     assert "Quickstart (`docs/quickstart.md`)" in description
-    assert all(block.text in description for block in read_blocks(README, "py", "sh", "output"))
+    assert all(block.text in description for block in read_blocks(README, "python", "py", "sh", "output"))
 
 
 @on_ranks(2)

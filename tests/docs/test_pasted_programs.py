@@ -77,7 +77,8 @@ def test_a_program_averages_with_frozen_and_unused_parameters_on_two_nodes(rank:
         steps.append((model.compute_local_gradient(), torch.cat([model.weight.grad[0], model.rare.grad]).double()))
         model.storages.append(StorageWeakRef(model.weight.grad.untyped_storage()))
 
-    with launch_as({"GROUP_RANK": str(rank // 2)}), register_optimizer_step_pre_hook(record_step):
+    variables = {"GROUP_RANK": str(rank // 2), "LOCAL_WORLD_SIZE": "2"}
+    with launch_as(variables), register_optimizer_step_pre_hook(record_step):
         run_program(name, model)
     assert len(steps) == STEPS
     for step in steps:

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from tests.docs.edits import add_before_loop, replace_call
+from tests.docs.edits import add_before_loop, paste_in_order, replace_call
 from tests.docs.test_front_pages import HOOK, STAGE
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
@@ -14,26 +14,25 @@ from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
 TRAIN, ATTACH = (block.text for block in read_blocks(PAGE, "py"))
-COMMANDS, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
+COMMAND, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
 INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", (DOCS / "concepts.md").read_text(encoding="utf-8"))
 WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")
 EDITED = {
     "state": add_before_loop(WITH_FEEDBACK.replace('grads = pipeline(grads, missing="zeros")', UPDATE), INIT + "\n"),
     "hook": replace_call(TRAIN, HOOK),
-    "stage": TRAIN.replace("def train", STAGE + "def train"),
-    "hook and stage": replace_call(TRAIN, HOOK).replace("def train", STAGE + "def train"),
+    "stage": add_before_loop(TRAIN, STAGE),
+    "hook and stage": paste_in_order(TRAIN, STAGE, HOOK),
     "attach": replace_call(TRAIN, ATTACH),
     "attach to DDP": replace_call(TRAIN, HOOK.splitlines(keepends=True)[0] + ATTACH),
 }
 
 
-@pytest.mark.parametrize("command", COMMANDS.splitlines())
-def test_the_script_runs_with_the_command_on_the_page(command, tmp_path, monkeypatch):
+def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(TRAIN)
-    program, *arguments = shlex.split(command)
-    launcher = {"python": [], "torchrun": ["-m", "torch.distributed.run"]}[program]
-    assert OUTPUT in run(*launcher, *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
+    program, *arguments = shlex.split(COMMAND)
+    assert program == "torchrun"
+    assert OUTPUT in run("-m", "torch.distributed.run", *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
 
 
 @pytest.mark.parametrize("edit", EDITED)

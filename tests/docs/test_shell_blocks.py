@@ -23,8 +23,7 @@ COMMANDS = sorted(
     }
 )
 RUN_ELSEWHERE = {
-    "python train.py",  # these two in test_quickstart.py
-    "torchrun --standalone --nproc-per-node 2 train.py",
+    "torchrun --standalone --nproc-per-node 2 train.py",  # in test_quickstart.py
     "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",

@@ -65,6 +65,7 @@ OTHERS = {
     "commands": 1,
     "docs/test_choosing.py": 1,
     "docs/test_links.py": ALL,
+    "docs/test_readme_figures.py": ALL,
     "docs/test_torch_releases.py": ALL,
     "elastic/test_outliers.py": 1,
     "elastic/test_peers.py": ALL,
