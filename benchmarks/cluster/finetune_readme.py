@@ -25,12 +25,14 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 
 import ptcollect as pc
 from benchmarks import ROOT, netlab
-from benchmarks.cluster.finetune_nodes import RANKS_PER_NODE, TIMEOUT, WARMUP
 from benchmarks.convergence.finetune import MODEL, download_model, evaluate, load_model, load_sequences
 from benchmarks.faults.two_nodes import NODES, read_sent_bytes
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import RIVALS, launch, reduce_max, save_result
 
+RANKS_PER_NODE = 2
+WARMUP = 2  # steps: the first connects, and in the second DDP rebuilds its buckets
+TIMEOUT = 1800  # seconds for one run
 WORLD_SIZE = len(NODES) * RANKS_PER_NODE
 TITLES = {
     "stock_bf16": RIVALS["stock_bf16"],

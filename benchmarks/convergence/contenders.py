@@ -1,4 +1,4 @@
-"""The synchronization methods that `time_to_loss.py` compares, and the learning rates tried for each."""
+"""The synchronization methods that `loss_curves` compares, and the learning rates tried for each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compute the loss curves of the methods that `time_to_loss` compares, on simulated ranks.
+"""Compute the loss curves from which `plan` takes its steps to a target loss, on simulated ranks.
 
 All ranks train in one process and communicate through `ptcollect.simulate`, which is bitwise identical to a real run.
 The learning rate is constant after a warm-up, and a running mean of the weights is evaluated. Without a decay schedule,
@@ -9,7 +9,9 @@ recomputed.
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
+import math
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,6 +26,7 @@ from benchmarks.convergence.transformer_task import ROWS, batch, losses, sources
 
 CURVES = RESULTS_DIR / "loss_curves"
 RANKS, WARM_UP, EVERY, MEAN_OF = 4, 30, 40, 12
+SEEDS = range(3)
 TARGET_STEPS, MOST_STEPS = 400, 1600  # the target is DDP's loss after TARGET_STEPS; runs stop at MOST_STEPS
 
 
@@ -123,6 +126,22 @@ def rates(name: str, seed: int) -> tuple[float, ...]:
     if seed == 0 or not found:
         return CONTENDERS[name].rates
     return (min(found, key=lambda rate: (len(found[rate]), found[rate][-1][1])),)
+
+
+def list_steps_to_target(name: str) -> list[float]:
+    """Return the fewest steps to the target loss for each seed that reaches it, interpolating the curves linearly."""
+    steps_by_seed = []
+    for seed in SEEDS:
+        if not load_saved_curves("DDP", seed):
+            continue
+        target, best = target_of(seed), math.inf
+        for curve in load_saved_curves(name, seed).values():
+            for (before, high), (after, low) in itertools.pairwise(curve):
+                if low <= target:
+                    best = min(best, before + (after - before) * (high - target) / (high - low))
+                    break
+        steps_by_seed.append(best)
+    return [steps for steps in steps_by_seed if steps < math.inf]
 
 
 def main() -> None:

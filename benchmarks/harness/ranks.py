@@ -1,4 +1,4 @@
-"""Helpers that run on each benchmark rank: they build gradient pytrees, and check and time averaging methods."""
+"""Helpers that run on each benchmark rank: they build gradient pytrees, and time averaging methods."""
 
 from __future__ import annotations
 
@@ -10,41 +10,20 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-import ptcollect as pc
-from ptcollect.measure.pipelines import Carried
-
 Tree = dict[str, Any]  # nested dicts of tensors (or of shapes) by name
-
-LOSSLESS, BF16 = 1e-5, 2e-2  # how far a result may be from the baseline's, relative to the leaf's largest value
 
 
 @dataclass(frozen=True)
 class Contender:
     """A gradient averaging method to benchmark.
 
-    `prepare` builds the input of `run`, and only `run` is timed. If `tolerance` is None, the result is not checked.
+    `prepare` builds the input of `run`, and only `run` is timed.
     """
 
     key: str
     title: str
     run: Callable[[Any], Any]
     prepare: Callable[[Tree], Any] = lambda tree: tree
-    tolerance: float | None = LOSSLESS
-
-
-@dataclass(frozen=True)
-class Measured:
-    """One method's samples, in seconds or bytes: one per repetition, from the worst rank."""
-
-    key: str
-    title: str
-    samples: list[float]
-    baseline: str = ""
-    """The key of the contender that is the denominator of ratios."""
-    sent_bytes: float | None = None
-    """The bytes that one rank sends in one call, excluding headers."""
-    size: int = 0
-    """Bytes of the tree."""
 
 
 # Trees --------------------------------------------------------------------------------------------------------------
@@ -87,102 +66,12 @@ def leaves(tree: Any) -> list[Any]:
     return [leaf for child in tree.values() for leaf in leaves(child)] if isinstance(tree, dict) else [tree]
 
 
-def paths(tree: Tree) -> list[str]:
-    """The dotted paths of the leaves, in the order of `leaves`."""
-    child_paths = {name: paths(child) if isinstance(child, dict) else [""] for name, child in tree.items()}
-    return [f"{name}.{path}".rstrip(".") for name, rest in child_paths.items() for path in rest]
-
-
 def rebuild(tree: Any, values: Iterator[Any]) -> Any:
     """Return nested dicts with the structure of `tree` and leaves taken from `values`."""
     return {name: rebuild(child, values) for name, child in tree.items()} if isinstance(tree, dict) else next(values)
 
 
-def nbytes(tree: Tree) -> int:
-    """Bytes of all leaves."""
-    return sum(leaf.nbytes for leaf in leaves(tree))
-
-
-def clone_gradient_tree(tree: Tree) -> Tree:
-    """Return a deep copy of `tree`, for methods that overwrite their input."""
-    result: Tree = rebuild(tree, (leaf.clone() for leaf in leaves(tree)))
-    return result
-
-
-def flatten(tree: Tree) -> torch.Tensor:
-    """Concatenate all leaves into a new vector."""
-    return torch.cat([leaf.reshape(-1) for leaf in leaves(tree)])
-
-
-def unflatten(flat: torch.Tensor, tree: Tree) -> Tree:
-    """Views of `flat` in the shapes of `tree`."""
-    pieces = flat.split([leaf.numel() for leaf in leaves(tree)])
-    result: Tree = rebuild(tree, (piece.view_as(leaf) for piece, leaf in zip(pieces, leaves(tree), strict=True)))
-    return result
-
-
-def flat_all_reduce(tree: Tree) -> Tree:
-    """Average `tree` with plain torch, as a baseline: flatten, all-reduce, divide, and unflatten as views."""
-    flat = flatten(tree)
-    dist.all_reduce(flat)
-    flat /= dist.get_world_size()
-    return unflatten(flat, tree)
-
-
-# Check --------------------------------------------------------------------------------------------------------------
-
-
-def check(contender: Contender, tree: Tree, expected: Tree | None = None) -> float:
-    """Run `contender` once, and return the bytes that this rank sent.
-
-    Raise if the result, plus any error-feedback residual, differs from the mean by more than the tolerance.
-    """
-    with pc.traffic() as traffic:
-        result = contender.run(contender.prepare(tree))
-    n = dist.get_world_size()
-    sent = traffic.bytes or nbytes(tree) * 2 * (n - 1) / n  # assume a dense ring if ptcollect sent nothing
-    if contender.tolerance is None:
-        return sent
-    wanted, got = leaves(flat_all_reduce(tree) if expected is None else expected), leaves(result)
-    if isinstance(contender.run, Carried):
-        # After the first call, the result plus the mean residual equals the exact mean.
-        residual = pc.ring_reduce()(contender.run.state["error_feedback"]["residual"])
-        got = [have + residual[path] for have, path in zip(got, paths(tree), strict=True)]
-    for index, (want, have) in enumerate(zip(wanted, got, strict=True)):
-        error = float((have - want).abs().max() / want.abs().max())
-        if not error <= contender.tolerance:
-            raise RuntimeError(
-                f"{contender.title}: leaf {index} is off by {error:.1e}, allowed are {contender.tolerance:.0e}"
-            )
-    return sent
-
-
 # Time ---------------------------------------------------------------------------------------------------------------
-
-
-def compare(
-    contenders: Sequence[Contender],
-    tree: Tree,
-    *,
-    seconds: float,
-    calls: int = 1,
-    least: int = 3,
-    checked: bool = True,
-) -> list[Measured]:
-    """Time the averaging methods `contenders` on `tree` in alternation, and return their measurements.
-
-    If `checked`, each method's result is first compared with a plain all-reduce. That call also serves as a warm-up.
-    """
-    n = dist.get_world_size()
-    sent = [nbytes(tree) * 2 * (n - 1) / n] * len(contenders)
-    if checked:
-        expected = flat_all_reduce(tree)
-        sent = [check(contender, tree, expected) for contender in contenders]
-    timed = time_in_turn(contenders, tree, seconds=seconds, calls=calls, least=least)
-    return [
-        Measured(contender.key, contender.title, samples, contenders[0].key, sent_bytes, nbytes(tree))
-        for contender, samples, sent_bytes in zip(contenders, timed, sent, strict=True)
-    ]
 
 
 def time_in_turn(

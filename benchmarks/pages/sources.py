@@ -48,10 +48,7 @@ PREDICTED = (
     Source("Sharded optimizers", "sharded_step --predict --save", "predicted"),
 )
 IN_RESULTS = (
-    Source("FSDP2", "shards", "1gbit|loopback"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
-    Source("HSDP behind a slow link", "hsdp_link --save"),
-    Source("Two nodes", "finetune_nodes --save"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )
 TIMINGS = MEASURED + PREDICTED + IN_RESULTS

@@ -8,7 +8,6 @@ from __future__ import annotations
 from statistics import median
 
 from benchmarks.cluster import finetune_readme, host_time, one_machine, pcie_nodes, readme_chain, sharded_step
-from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence import finetune_sharded, finetune_smol, further_steps
 from benchmarks.convergence.finetune import COMPARED
@@ -16,7 +15,7 @@ from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import IN_RESULTS, MEASURED, PREDICTED, SITE_CONTENDERS, Source, list_source_rows
-from benchmarks.pages.tables import format_shards, format_table
+from benchmarks.pages.tables import format_table
 from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
@@ -83,21 +82,6 @@ def format_plan_host_time() -> str:
     result = read_results("host_time")["costs"]
     source = f"`python -m benchmarks host_time --save`, commit `{result['machine']['revision'][:7]}`."
     return f"{host_time.format_plans(result['jobs'])}\n\n{source}"
-
-
-def format_hsdp_link() -> str:
-    ((link, result),) = read_results("hsdp_link").items()
-    return add_source(format_contenders(summarize_samples(result["samples"], link)), "HSDP behind a slow link")
-
-
-def format_nodes() -> str:
-    (result,) = read_results("finetune_nodes").values()
-    rows = [
-        [name_contender(name), f"{run['held_out_loss']:.4f}", f"{max(run['bytes_per_step']) / 1e6:.1f}"]
-        for name, run in result["runs"].items()
-    ]
-    rows.append(['`"int8"`, as `plan` predicts', "", f"{max(result['planned_bytes']) / 1e6:.1f}"])
-    return add_source(format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows), "Two nodes")
 
 
 def format_readme_chain(models: tuple[str, ...], programs: tuple[str, ...]) -> str:
@@ -170,15 +154,12 @@ SUMMARIES = {
     "link_speed": format_link_speed,
     "race": format_race,
     "sites": format_sites,
-    "shards": lambda: add_source(format_shards(), "FSDP2"),
     "clusters": format_clusters,
     "predicted_steps": format_predicted_steps,
     "one_machine": lambda: one_machine.format_rows(read_results("one_machine")["steps"]["rows"]),
     "finetune_smol": lambda: finetune_smol.format_runs(read_results("finetune_smol")["200mbit"]["runs"]),
     "further_steps": lambda: further_steps.format_table(read_results("further_steps")),
     "plan_on_gpus": format_plan_errors,
-    "hsdp_link": format_hsdp_link,
-    "nodes": format_nodes,
     "pcie_nodes": lambda: pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]),
     "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
     # The table `predicted_steps` has `attach` for Llama 1B and GPT-2.

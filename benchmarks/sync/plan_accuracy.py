@@ -36,6 +36,7 @@ import ptcollect as pc
 from benchmarks import netlab
 from benchmarks.harness import ranks
 from benchmarks.harness.hooks import save_result
+from ptcollect.measure.pipelines import Carried
 from ptcollect.transforms.orthonormal import orthonormal
 from ptcollect.transforms.thin_products import project
 
@@ -119,7 +120,7 @@ def on_rank(kind: str, rounds: int, out: Path) -> None:
 def bind_state(pipeline: pc.Pipeline) -> Callable[[Any], Any]:
     """Return `pipeline` as a function of the tree alone, which keeps any state between calls."""
     tree = ranks.rebuild(SHAPES, map(torch.zeros, ranks.leaves(SHAPES)))
-    return ranks.Carried(pipeline, tree) if pipeline.stateful else pipeline
+    return Carried(pipeline, tree) if pipeline.stateful else pipeline
 
 
 def measure_link(to: int, source: int) -> dict[str, float]:
