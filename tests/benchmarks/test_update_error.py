@@ -1,11 +1,11 @@
-"""The benchmarks `update_error` and `finetune_distance`, and the pages that quote them."""
+"""The benchmark `update_error`, and the pages that quote it."""
 
 import pytest
 import torch
 
 import ptcollect as pc
 from benchmarks import RESULTS_DIR, ROOT
-from benchmarks.convergence import finetune_distance, update_error
+from benchmarks.convergence import update_error
 from benchmarks.convergence.sampled_gradients import BATCHES, MODELS
 from benchmarks.harness.hooks import read_results
 
@@ -37,5 +37,4 @@ def test_documented_tables_match_the_recorded_results():
     assert update_error.format_adamw_table(results, update_error.EIGHT_BITS) in details
     assert update_error.format_adamw_table(results, update_error.FOUR_BITS) in details
     assert update_error.format_adamw_table(results, update_error.CENTERED) in details
-    assert finetune_distance.format_table(read_results("finetune_distance")) in details
     assert update_error.format_muon_table(results) in details
