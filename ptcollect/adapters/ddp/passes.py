@@ -27,7 +27,8 @@ class PassTracker:
         param = bucket.parameters()[0]
         for backward in list(self.unfinished):
             name = (backward.binding.names or {}).get(param)
-            if backward.arrivals.broke_off or name in backward.buckets:
+            is_repeated = name in backward.buckets  # so a new backward has begun
+            if backward.arrivals.broke_off or is_repeated:
                 backward.arrivals.abort(PipelineError("the previous backward pass was interrupted before it finished"))
                 self.unfinished.remove(backward)
             elif name is not None or has_module:
@@ -37,7 +38,8 @@ class PassTracker:
     def begin_pass(self, hook: GradientHandle, binding: Binding, bucket: GradBucket, gradients: Leaves) -> BackwardPass:
         """Return a new backward pass, whose first bucket is `bucket`."""
         kind = BackwardPass
-        if not any(hook in ddp_hooks(ddp) for ddp in binding.ddps):
+        may_be_wrapped = not any(hook in ddp_hooks(ddp) for ddp in binding.ddps)
+        if may_be_wrapped:
             kind = WaitedBucket if binding.names is None else WaitedPass
             record_unknown_wait(hook._meter)  # the wrapper may wait for a future at any time
         probe = binding.make_probe(hook.pipeline, bucket, is_checked=hook._options["check"] == "every_step")

@@ -27,13 +27,15 @@ def check_drift(handle: GradientHandle, layout: ModelLayout, names: dict[int, st
     handle.drift.count_step()
     if not handle.drift.is_due:
         return
-    units, widest = layout.units.values(), find_widest_unit(layout)
+    units = layout.units.values()
+    widest = find_widest_unit(layout)
     replicas = dict.fromkeys(widest.list_groups(), unmanaged) if unmanaged else {}
     for group in dict.fromkeys(unit.replicate_group for unit in units if unit.replicate_group is not None):
         shards = name_shards((unit for unit in units if unit.replicate_group is group), names)
         replicas[group] = replicas.get(group, {}) | drop_frozen(shards)
     for group, params in replicas.items():
-        if (probe := handle.drift.make_probe(DENSE, params, group)) is None:
+        probe = handle.drift.make_probe(DENSE, params, group)
+        if probe is None:
             continue
         send_control(Control("the check for drift"), {"group": group}, Caller(meter=handle._meter, probe=probe))
         handle.drift.report(probe)

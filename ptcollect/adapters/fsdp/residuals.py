@@ -49,7 +49,8 @@ def find_grids(pipeline: Pipeline, layout: ModelLayout) -> dict[Any, Grid]:
 
     Only groups in which the ranks of a node can split the error-feedback residuals are included.
     """
-    if not keeps_only_residuals(pipeline) or not any("residual" in each.merges for each in pipeline.keepers):
+    has_residuals = any("residual" in each.merges for each in pipeline.keepers)
+    if not (has_residuals and keeps_only_residuals(pipeline)):
         return {}
     groups = dict.fromkeys(unit.shard_group for unit in layout.units.values())
     return {group: grid for group in groups if (grid := find_grid(group)) is not None}

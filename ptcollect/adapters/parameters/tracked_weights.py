@@ -40,8 +40,10 @@ class TrackedWeights(Handle):
 
     def _find_rank_local(self, layout: ModelLayout) -> set[int]:
         """Return the ids of the parameters that DDP or FSDP2 ignores and that the pipeline's ranks do not replicate."""
-        group, names = self._options["group"], layout.find_rank_local(self.pipeline, self._options["group"])
-        others = {name: self.params[name] for name in layout.ignored & self.params.keys() - names}
+        group = self._options["group"]
+        names = layout.find_rank_local(self.pipeline, group)
+        # Any other ignored parameter is rank-local if its values differ between the ranks.
+        others = {name: self.params[name] for name in layout.ignored & (self.params.keys() - names)}
         differing = find_differences("attach", self.pipeline, others, group) if others else {}
         return {id(layout.parameters[name]) for name in (*names, *differing)}
 
@@ -91,18 +93,22 @@ class TrackedWeights(Handle):
 
     def find_diverged(self, caller: str) -> Leaves:
         """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
-        tensors, changed = self.select_averaged(), self._select_changed_frozen()
+        tensors = self.select_averaged()
+        changed = self._select_changed_frozen()
+        never_trained = self.params.keys() - self._select_ever_trained().keys()
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
         marks = {
             name: compute_checksum(tensors[name]).cpu() if name in changed else _NO_CHANGE
-            for name in tensors.keys() & self.params.keys() - self._select_ever_trained().keys()
+            for name in tensors.keys() & never_trained
         }
         differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
         return {name: tensors[name] for name in differing}
 
     def _select_changed_frozen(self) -> Leaves:
+        if not self.has_started:
+            return {}
         frozen = {name: p for name, p in self.params.items() if not p.requires_grad and name not in self.last_trained}
-        sums = compute_frozen_checksums(frozen) if self.has_started else {}
+        sums = compute_frozen_checksums(frozen)
         unchanged = {name for name in sums.keys() & self._checksums if int(sums[name]) == int(self._checksums[name])}
         return {name: frozen[name] for name in sums if name not in unchanged}
 

@@ -68,7 +68,8 @@ class WeightState(TrackedWeights):
         moved = {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}
         if moved:  # the new name of a removed parameter is None
             self._rename_state(moved)
-            self.last_trained, self._checksums = _rename(self.last_trained, moved), _rename(self._checksums, moved)
+            self.last_trained = _rename(self.last_trained, moved)
+            self._checksums = _rename(self._checksums, moved)
         known_ids = set(map(id, before.values()))
         new = {name: param for name, param in params.items() if id(param) not in known_ids}
         if new:
@@ -113,18 +114,27 @@ class WeightState(TrackedWeights):
         self.last_trained |= current
 
     def _init_state(self, state: State | None = None) -> State:
-        return self._init_parts(self._slices, state, self._slices.mirror.stages if self._slices and state else {})
+        whole: State = {}
+        if self._slices is not None and state:
+            whole = self._slices.mirror.stages
+        return self._init_parts(self._slices, state, whole)
 
     def _init_parts(self, slices: Slices | None, state: State | None, whole: State | None) -> State:
         """Return `state` with initial entries added for new parameters.
 
         If the state is sliced across ranks and its full form `whole` is given, also update the full copy on the host.
         """
-        params = drop_frozen(self._like) if slices is None else slices.cut(drop_frozen(self._like))
-        new_state = init_state(self.pipeline, move_to_cpu(params) if self._arguments.offload else params, state)
-        if slices is not None and whole is not None:
+        params = drop_frozen(self._like)
+        if slices is not None:
+            params = slices.cut(params)
+        if self._arguments.offload:
+            params = move_to_cpu(params)
+        new_state = init_state(self.pipeline, params, state)
+        if slices is None:
+            return new_state
+        if whole is not None:
             slices.mirror.follow_init(state or {}, new_state, whole, slices.select_sliced(self.params))
-        return new_state if slices is None else new_state | {"shard": slices.shard}
+        return new_state | {"shard": slices.shard}
 
     def _follow_hooks(self) -> None:
         """Stop sharding the state across the node if DDP now has a communication hook.
@@ -181,12 +191,17 @@ class WeightState(TrackedWeights):
 
     def locate_slices(self) -> dict[str, Slice]:
         """Return, by parameter name, the slice of the state that this rank holds; empty if the state is not sliced."""
-        return {} if self._slices is None or not self._slices.are_twins_equal else self._slices.locate(self.params)
+        if self._slices is None or not self._slices.are_twins_equal:
+            return {}
+        return self._slices.locate(self.params)
 
     def assemble(self, state: State) -> Assembled:
         """Assemble the parts that this rank needs from a checkpoint whose state may be sliced across ranks."""
-        wanted, slot = self.locate_slices(), self.find_slot(self.shard)
-        return assemble_slices(keep_own_band(state, slot) if wanted else state, wanted, slot.rank, slot.ranks)
+        wanted = self.locate_slices()
+        slot = self.find_slot(self.shard)
+        if wanted:
+            state = keep_own_band(state, slot)
+        return assemble_slices(state, wanted, slot.rank, slot.ranks)
 
     def load_state_dict(self, state: State) -> None:
         assembled = self.assemble(state)
@@ -207,7 +222,8 @@ class WeightState(TrackedWeights):
             state = resolve_rank_state(
                 self.pipeline, assembled.checkpoint, slot.rank, slot.ranks, self.shard, warns=warns
             )
-            self.state, self._slices = self._init_parts(None, state, {}) if self._like else state, None
+            self.state = self._init_parts(None, state, {}) if self._like else state
+            self._slices = None
         self.resume_at(read_step(self.state) or 0, {}, frozenset())
 
     def fill_gaps(self, assembled: Assembled) -> bool:
