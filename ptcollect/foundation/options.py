@@ -107,7 +107,8 @@ class RunOptions(TypedDict, total=False):
             unchanged.
         differentiable: whether derivatives pass through the call; then all ranks must run backward. By default they do
             under `torch.func`, `vmap` and forward-mode AD, and otherwise a non-scalar leaf with a ``grad_fn`` gives a
-            warning.
+            warning. A leaf that is detached on all ranks stays detached, except with ``check="off"``, custom code, or a
+            stage that combines leaves, such as `clip_by_global_norm`.
 
     >>> import torch, ptcollect as pc
     >>> pc.scale(2.0)(torch.ones(1), donate=True)

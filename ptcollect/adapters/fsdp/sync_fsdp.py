@@ -63,6 +63,11 @@ def sync_fsdp(
     decoded copy of the gradients instead, beside what later stages return. A step that uses other parameters than the
     last, or changes a reduced gradient, is sent again.
 
+    Outside ``no_sync()``, a pass that bypasses the root module averages the modules that have new gradients and do not
+    accumulate. It sends the whole model if a stage needs the whole tree, if `check` is not ``"every_step"``, or if only
+    some replicas bypass the root; in the last case, later passes lose their overlap. If FSDP finds no tensor in the
+    root's output, a pass overlaps only if the previous one used every trained module.
+
     Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
 

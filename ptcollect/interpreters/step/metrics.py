@@ -50,6 +50,12 @@ def metrics(state: State | None = None, *, totals: bool = False) -> dict[str, fl
         - ``seconds_exposed``: time for which training waited for the pipeline. On a GPU, it covers the steps that the
           device has finished.
 
+        These three are absent with `Peers`, and from a hook that was pickled during training. The ratio is also absent
+        with sparse gradients, and until this rank has sent a payload, on several nodes to another node. It treats every
+        call as a mean, including `all_gather` and `broadcast`. ``seconds_exposed`` is absent under a wrapped DDP hook,
+        and after the capture of a CUDA graph. Two hooks in one backward pass can report the same wait. The bytes
+        exclude torch's own collectives, apart from a reduce-scatter that ``"dense"`` leaves to FSDP2.
+
     Raises:
         TypeError: `state` is not a dict or None.
 
