@@ -119,7 +119,7 @@ class Bucket:
         can_transpose = has_cpu_kernels and self.numel >= comm.size  # a smaller bucket is padded, which needs views
         if dtype not in _IN_PLACE or not are_addressable(leaves, channels_last=can_transpose):
             return PACKED
-        gathers = has_cpu_kernels and is_large and comm.codec == _PLAIN
+        gathers = has_cpu_kernels and is_large and not is_fused and comm.codec == _PLAIN
         if gathers and self.donated and self.allocate_packet is None:
             gathers = len(leaves) > 1 or not leaves[0].is_contiguous()  # a single flat leaf is sent in place
         # Eager code needs memory to work in. On a device, its temporaries cost less than holding every result.
