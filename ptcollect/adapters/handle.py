@@ -24,7 +24,6 @@ from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.step.meter import Meter
 from ptcollect.interpreters.step.metrics import read_totals
 from ptcollect.interpreters.step.resume import resolve_rank_state
-from ptcollect.stages.comm.call_facts import StageOptions
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
 
@@ -126,11 +125,6 @@ class GradientHandle(Handle):
             self._span_keepers = keepers
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
-
-    @property
-    def _stage_options(self) -> StageOptions:
-        """What this handle tells the stages of its pipeline."""
-        return StageOptions(keeps_spans=bool(self._span_keepers))
 
     @property
     def _lacks_samples(self) -> bool:

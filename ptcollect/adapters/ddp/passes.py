@@ -13,6 +13,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_finalizes_manually, ddp_hooks
+from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.exposed_time import record_unknown_wait
 
 
@@ -35,15 +36,16 @@ class PassTracker:
                 return backward
         return None
 
-    def begin_pass(self, hook: GradientHandle, binding: Binding, bucket: GradBucket, gradients: Leaves) -> BackwardPass:
+    def begin_pass(
+        self, hook: GradientHandle, binding: Binding, bucket: GradBucket, gradients: Leaves, caller: Caller
+    ) -> BackwardPass:
         """Return a new backward pass, whose first bucket is `bucket`."""
         kind = BackwardPass
         may_be_wrapped = not any(hook in ddp_hooks(ddp) for ddp in binding.ddps)
         if may_be_wrapped:
             kind = WaitedBucket if binding.names is None else WaitedPass
             record_unknown_wait(hook._meter)  # the wrapper may wait for a future at any time
-        probe = binding.make_probe(hook.pipeline, bucket, is_checked=hook._options["check"] == "every_step")
-        backward = kind(hook, binding, binding.make_arrivals(bucket, gradients), probe)
+        backward = kind(hook, binding, binding.make_arrivals(bucket, gradients), caller)
         self.unfinished.append(backward)
         for ddp in binding.ddps:
             if ddp_finalizes_manually(ddp) and graph_task() != -1:
@@ -72,4 +74,4 @@ class PassTracker:
             self.unfinished.remove(backward)
         backward.raise_failure()
         backward.track_gradients()
-        backward.binding.drift.report(backward.probe)
+        backward.binding.drift.report(backward.caller.probe)

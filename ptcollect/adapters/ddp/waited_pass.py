@@ -139,7 +139,7 @@ class WaitedPass(BackwardPass):
         arrivals = self.arrivals.select(paths)
         # Only the consistency check can tell a rank that waits from one that does not.
         options = self._options | {"check": "every_step"}
-        caller = self._describe_call(None if self._parts else self.probe)  # the first part compares the replicas
+        caller = self.caller._replace(probe=None) if self._parts else self.caller  # one part compares the replicas
         outcome = start_in_backward(hook.pipeline, arrivals, self._state, options, caller).result()
         run_deferred(outcome.writes)
         self._write(outcome.tree, arrivals.usage.paths)

@@ -86,7 +86,8 @@ def sync_grads(
     step, state = read_step(state), require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
-    state = reduce_gradients(pipeline, params, state, options, Caller("sync_grads", pipeline, probe=probe))
+    caller = Caller("sync_grads", pipeline, probe=probe)
+    state = reduce_gradients(pipeline, params, state, options, caller)
     drift.report(probe, params)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
     if pipeline.communicates:

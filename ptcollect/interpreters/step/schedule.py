@@ -99,10 +99,10 @@ def drive(
     Raises:
         PipelineError: a coroutine awaited something that is not a request of `Comm`.
     """
-    return (yield from _Driver(main, post, order).run())
+    return (yield from _Scheduler(main, post, order).run())
 
 
-class _Driver:
+class _Scheduler:
     def __init__(self, main: Coroutine[Any, Any, Any], post: Post, order: Order) -> None:
         self.main = Task(main, tag=0)
         self.post = post
@@ -185,7 +185,7 @@ class _Driver:
         same = before is not None and before.about.stage == about.stage and before.about.leaf == about.leaf
         task.request = request
         task.round = task.round + 1 if same else 1
-        return self.post(request, task)
+        return self.post(request, task)  # on real ranks, `GroupSet.post` in `interpreters/runtime/group_set.py`
 
     def _start(self, task: Task, fork: Fork) -> None:
         first_tag, step = (task.tag, 0) if fork.shares_tag else (self.tags, 1)
