@@ -329,3 +329,14 @@ def test_a_topk_hook_warns_only_if_it_would_select_from_whole_buckets():
     pc.as_ddp_hook(topk, torch.nn.Linear(2, 1))
     pc.as_ddp_hook(pc.partition({"*": topk}))
     pc.as_ddp_hook("sqrt8")
+
+
+@on_ranks(2)
+def test_the_copy_of_an_attached_ddp_module_can_be_attached_and_released(rank, n):
+    original, plain = DistributedDataParallel(build_model()), DistributedDataParallel(build_model())
+    pc.attach(FEEDBACK, original)
+    ddp = copy.deepcopy(original)
+    pc.attach(FEEDBACK, ddp).remove()
+    for model in (ddp, plain):
+        compute_loss(model, 0, rank).backward()
+    torch.testing.assert_close(read_gradients(ddp), read_gradients(plain))

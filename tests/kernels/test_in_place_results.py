@@ -230,3 +230,12 @@ def test_a_comm_that_outlives_its_bucket_neither_holds_nor_changes_the_residual(
     del run
     gc.collect()
     assert residual() is None
+
+
+@pytest.mark.parametrize("reducer", [pc.all_gather_avg(), pc.all_to_all_avg(), pc.ring_reduce()], ids=repr)
+def test_error_feedback_conserves_a_bfloat16_leaf_with_fewer_elements_than_ranks(reducer):
+    grads = [torch.tensor([1.0 + rank / 3, -0.1 * rank], dtype=torch.bfloat16) for rank in range(3)]
+    run = pc.simulate(pc.chain(pc.error_feedback(), pc.compress("sqrt8"), reducer), [{"w": grad} for grad in grads])
+    residuals = torch.stack([state["error_feedback"]["residual"]["w"].double() for state in run.states])
+    expected = torch.stack(grads).double().mean(0)
+    torch.testing.assert_close(run.trees[0]["w"].double() + residuals.mean(0), expected, rtol=0, atol=1e-6)

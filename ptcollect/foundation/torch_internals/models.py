@@ -151,7 +151,8 @@ def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
         return
     managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
     changed = [param for param in ddp.module.parameters() if param.requires_grad != (id(param) in managed)]
-    hooks = [(hook, state) for hook, state in ddp._comm_hooks if hook is not without]
+    # In a copy of an attached DDP module, the hook is None.
+    hooks = [(hook, state) for hook, state in ddp._comm_hooks if hook is not None and hook is not without]
     with torch.inference_mode(False), ExitStack() as restore:
         for param in changed:  # it manages those that were trained when it was built
             restore.callback(param.requires_grad_, param.requires_grad)

@@ -27,7 +27,7 @@ from ptcollect.foundation.leaves.traced import (
     split_tensors,
 )
 from ptcollect.foundation.leaves.tree import Donated, Leaves
-from ptcollect.foundation.options import Options, RunOptions
+from ptcollect.foundation.options import Options, RunOptions, read_weight
 from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
@@ -95,6 +95,8 @@ class _TracedSteps(CallSteps):
     def __init__(self, pipeline: Pipeline, state: State | None, given: RunOptions, caller: Caller) -> None:
         self.virtual = active_ranks.get()
         self.weight: Any = given.get("weight")
+        if callable(self.weight):
+            self.weight = read_weight(self.weight)
         weight = 1.0 if isinstance(self.weight, Tensor) else self.weight  # a tensor is checked in `read`
         options = Options.read({**given, "weight": weight, "donate": False, "differentiable": False})
         axes: dict[str | None, Axis] = {None: Axis(0, 1)}

@@ -176,7 +176,7 @@ class Bucket:
         if self.context.nonfinite is not None:
             chunk.check = functools.partial(self.context.nonfinite.look, self.leaves)
         if output.rounds_in_kernel and isinstance(comm.residual, Residual):
-            chunk.rounding = comm.residual.row
+            chunk.rounding = comm.residual.row[: self.numel]  # without the padding of a tiny bucket
         return chunk
 
     async def _sum_in_place(self, reduce: Callable[[Chunk], Awaitable[Any]], comm: Comm) -> Leaves:

@@ -227,3 +227,12 @@ def test_simulate_warns_that_it_detaches_the_autograd_graph():
             differentiate(simulated)(X)
     with pytest.raises(pc.PipelineError, match="batched"):
         func.vmap(simulated)(X[None])
+
+
+@on_ranks(2)
+def test_a_differentiable_call_takes_a_function_as_its_weight(rank, n):
+    x = X[rank].clone().requires_grad_()
+    mean = MEAN(x, weight=lambda: 1 + 2 * rank, differentiable=True)
+    torch.testing.assert_close(mean, (X[0] + 3 * X[1]) / 4)
+    mean.sum().backward()
+    torch.testing.assert_close(x.grad, torch.full_like(x, n * (1 + 2 * rank) / 4))
