@@ -59,7 +59,7 @@ async def apply_with_checks(
         states = init_added_leaves(pipeline, ordered, states, context)
     marks = _mark_inputs(pipeline, ordered, context)
 
-    if transform.engine_hints.takes_donated:  # only built-in transforms declare this, and their results are trusted
+    if transform.engine_hints.takes_donated:  # a built-in transform, or a subclass of one, manages its own memory
         result, new_state = await transform.update(inner, ordered, nest_state(transform, states), context)
         new_states = _flatten_checked_state(transform, new_state)
     elif transform.is_builtin:
