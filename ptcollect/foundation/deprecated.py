@@ -131,7 +131,6 @@ for _name in _FLAGS:
 
 
 _CALL_FIELDS = {
-    "structure": "call.structure",
     "window": "call.window",
     "measured": "call.measured",
     "allocators": "call.links.allocators",

@@ -46,15 +46,16 @@ class Value:
 
     name: ClassVar[str] = ""
     """What the value is called in source code and in state: the class's own name unless set."""
-    is_builtin: ClassVar[bool] = True
-    """Whether ptcollect defines the class, so that its declarations can be relied on. It is not inherited."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        if "is_builtin" not in vars(cls):
-            cls.is_builtin = is_own_code(cls)
         if "name" not in cls.__dict__:
             cls.name = cls.__name__
+
+    @property
+    def is_builtin(self) -> bool:
+        """Whether ptcollect defines this value's class, so that its declarations can be relied on."""
+        return is_own_code(type(self))
 
     def __repr__(self) -> str:
         parts = []

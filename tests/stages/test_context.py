@@ -1,6 +1,9 @@
 """What a custom transform can do with its context, and which calls run the checks of custom code."""
 
+import dataclasses
+import gc
 import sys
+import weakref
 from pathlib import Path
 
 import pytest
@@ -87,3 +90,56 @@ def test_only_a_pipeline_with_custom_code_runs_its_checks():
     builtin = pc.chain(pc.momentum(0.5), pc.error_feedback(), pc.bucketize(), pc.compress("sqrt8"), pc.ring_reduce())
     assert list_custom_checks(builtin) == set()
     assert "apply_with_checks" in list_custom_checks(pc.chain(pc.stateless(dict), builtin))
+
+
+def test_a_context_takes_the_arguments_of_earlier_releases():
+    def rebuild(context):
+        by_position = pc.Context(context.axes, 3, context.structure)
+        by_name = dataclasses.replace(by_position, structure=None)
+        return by_position.size, by_position.step, by_position.structure.paths, by_name.structure
+
+    assert run_with(rebuild) == (2, 3, ("a", "b"), None)
+
+
+class Registered:
+    def __init_subclass__(cls):
+        """A registry that does not call its base classes."""
+
+
+class HidesNothing:
+    may_hide_nonfinite = False
+
+
+@pytest.mark.parametrize("mixin", [Registered, HidesNothing])
+def test_the_state_of_any_custom_class_is_kept_apart_from_its_input(mixin):
+    @dataclasses.dataclass(frozen=True, repr=False)
+    class Last(mixin, pc.Transform):
+        name = "last"
+        stateful = consensus = True
+
+        def init(self, inner, params):
+            return {"input": {path: torch.zeros_like(x) for path, x in params.items()}, "inner": inner.begin(params)}
+
+        async def update(self, inner, tree, state, context):
+            result, inner_state = await inner.apply(tree, state["inner"], context)
+            return result, {"input": dict(tree), "inner": inner_state}
+
+    grads = [{"w": torch.tensor([rank + 1.0])} for rank in range(2)]
+    run = pc.simulate(pc.chain(Last(), pc.average()), grads)
+    grads[1]["w"].zero_()
+    assert run.states[1]["last"]["input"]["w"].item() == 2.0
+
+
+def test_a_result_that_a_traced_stage_has_measured_does_not_keep_the_graph():
+    @pc.transform(consensus=True)
+    async def log_norm(tree, reduce, context):
+        result = await reduce(tree)
+        context.measured["norm"] = result["w"].norm()
+        return result
+
+    pipeline, x = pc.chain(log_norm(), pc.average()), torch.arange(6.0).view(2, 3).clone().requires_grad_()
+    pc.vmap(lambda row: pipeline({"w": row})["w"])(x).sum().backward()
+    reference = weakref.ref(x)
+    del x
+    gc.collect()
+    assert reference() is None

@@ -14,7 +14,7 @@ from ptcollect.interpreters.step.usage import Usage
 
 
 def drop_unpicklable(given: RunOptions) -> tuple[dict[str, Any], list[str]]:
-    """Return `options` with None for each value that cannot be pickled, and the names of those options."""
+    """Return the `given` options with None for each value that cannot be pickled, and the names of those options."""
     options = {name: None if value is dist.group.WORLD else value for name, value in given.items()}
     unsaved = [name for name in ("group", "loss_scale", "weight") if not _can_pickle(options.get(name))]
     return options | dict.fromkeys(unsaved), unsaved

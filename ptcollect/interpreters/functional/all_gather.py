@@ -141,7 +141,7 @@ class StackRanks(Pipeline):
     axis: str | None = None
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        for path in context.call.structure.dtensors if context.call.structure else ():
+        for path in context.structure.dtensors if context.structure else ():
             raise PipelineError(f"all_gather: leaf {path!r} is a DTensor; pass its .to_local(), or call .full_tensor()")
         return {context.axis(self.axis, "all_gather"): paths}
 

@@ -57,8 +57,7 @@ class _Section(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         outer = self.outer
-        call = replace(context.call, structure=outer.call.structure)
-        inside = context.replace(step=outer.step, call=call, wire=outer.wire, common=outer.common)
+        inside = context.replace(step=outer.step, structure=outer.structure, wire=outer.wire, common=outer.common)
         return await self.inner.apply(tree, state, inside)
 
 

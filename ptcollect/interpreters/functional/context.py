@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -80,7 +80,8 @@ class TracedContext(Context):
         state_tensors, rebuild = split_tensors(state)
         layout = StateLayout(rebuild, rebuild)
         sizes = {name: Axis(0, axis.size) for name, axis in self.axes.items()}  # a batched rank must not outlive vmap
-        plain = Context(sizes, self.step, self.call, self.wire, self.common)
+        call = replace(self.call, measured={})  # the graph keeps this context, so it must hold no result
+        plain = Context(sizes, self.step, self.structure, self.wire, call=call, common=self.common)
         operation = TracedCall(stage, tuple(tree), plain, self.options, self.call_number, layout, is_dry=self.is_dry)
         results = run_collective(operation, self.virtual_rank, [*tree.values(), *state_tensors])
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])

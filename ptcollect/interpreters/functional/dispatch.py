@@ -59,7 +59,8 @@ def _route_call(pipeline: Pipeline, tree: Any, state: State | None, options: Run
     if is_ordinary:
         return engine.run(pipeline, tree, state, options, caller)
 
-    traced_caller = AUXILIARY if caller.is_direct else caller  # the results of a direct call are hidden from tracers
+    # `separate_results` would detach the results of a direct call from the trace.
+    traced_caller = AUXILIARY if caller.is_direct else caller
     if _needs_derivative(tree, state, options):
         _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
         if options.get("differentiable") is False:

@@ -135,7 +135,8 @@ class _TracedSteps(CallSteps):
         return TracedContext(
             self.endpoint.axes if self.virtual is None else self.virtual.locate_rank(),
             context.step,
-            context.call,
+            context.structure,
+            call=context.call,
             nonfinite=None if context.nonfinite is None else TracedNonFinite(),
             lift=lift,
             options={"group": self.options.group, "check": self.options.check},

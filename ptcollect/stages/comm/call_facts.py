@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from ptcollect.foundation.leaves.tree import Leaves, Structure
+from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.window import MIN_WINDOW
 from ptcollect.stages.comm.wire import PLAIN_WIRE, Streamed, Wire
@@ -74,8 +74,6 @@ NO_CUSTOM_CODE = CustomCode(is_possible=False)
 class CallFacts:
     """The facts about one call that no stage changes, and the records to which its stages add."""
 
-    structure: Structure | None = None
-    """The structure of the tree that the user passed."""
     links: Links = field(default_factory=Links)
     options: StageOptions = StageOptions()
     window: int = MIN_WINDOW

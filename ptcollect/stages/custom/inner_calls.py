@@ -27,7 +27,7 @@ def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: C
 def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, context: Context) -> StageStates:
     """Return the `states` of a built-in stage, with initial entries for leaves that a custom transform has added."""
     stage = pipeline.wrapper or pipeline
-    structure = context.call.structure
+    structure = context.structure
     if structure is None or not stage.stateful:
         return states
     if stage.name in ("momentum", "skip_nonfinite"):  # these pass on a leaf that has no state
@@ -45,7 +45,7 @@ def init_added_leaves(pipeline: Pipeline, tree: Leaves, states: StageStates, con
 
 def check_leaf_order(stage: Stage, tree: Leaves, context: Context) -> None:
     """Warn if the custom transform `stage` gets leaves that another has reordered, and not just added to."""
-    structure = context.call.structure
+    structure = context.structure
     known = set(structure.paths if structure else ())
     original = {path: leaf for path, leaf in tree.items() if path in known}
     if sort_leaves(original) is not original:
