@@ -74,7 +74,7 @@ def describe_h100s() -> str:
 def describe_hook_on_h100s() -> str:
     ratios = read_cells("predictions.md", "readme_chain_gpt2", "GPT-2, .* H100s", "Hook")
     ratios += read_cells("predictions.md", "readme_chain_small", "ResNet-50, .* H100s", "Hook")
-    return f"For GPT-2 or ResNet-50, the hook's step is {format_loss(ratios)} longer"
+    return f"For GPT-2 or ResNet-50, `as_ddp_hook`'s step is {format_loss(ratios)} longer"
 
 
 CLAIMS = (
