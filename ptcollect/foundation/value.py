@@ -28,13 +28,14 @@ OPAQUE = {"omegaconf_ignore": True}
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_OWN_MODULES = "ptcollect."
 _ON = ("true", "yes", "on", "1", "t", "y", "enable", "enabled")
 _OFF = ("false", "no", "off", "0", "f", "n", "disable", "disabled")
 
 
 def is_own_code(definition: object) -> bool:
     """Return whether ptcollect, and not its user, defines the class or function `definition`."""
-    return str(getattr(definition, "__module__", "")).startswith("ptcollect.")
+    return str(getattr(definition, "__module__", "")).startswith(_OWN_MODULES)
 
 
 class Value:
@@ -55,7 +56,7 @@ class Value:
     @property
     def is_builtin(self) -> bool:
         """Whether ptcollect defines this value's class, so that its declarations can be relied on."""
-        return is_own_code(type(self))
+        return type(self).__module__.startswith(_OWN_MODULES)  # `is_own_code`, with fewer calls for each bucket
 
     def __repr__(self) -> str:
         parts = []

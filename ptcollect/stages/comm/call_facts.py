@@ -86,3 +86,7 @@ class CallFacts:
     """The codecs that schedules choose in this call; `Compress.sent` records them for the consistency check."""
     halved: set[str] = field(default_factory=set)
     """The leaves that have passed through only one of `reduce_scatter` and `gather_shards`, for the metrics."""
+
+    def complete(self, window: int, custom: CustomCode) -> CallFacts:
+        """Return a copy with the two facts that depend on the consistency check."""
+        return CallFacts(**self.__dict__ | {"window": window, "custom": custom})  # dataclasses.replace is slower
