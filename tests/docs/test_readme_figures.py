@@ -64,7 +64,7 @@ def describe_two_a100_nodes() -> str:
 def describe_pcie_nodes() -> str:
     llama = read_cells("predictions.md", "pcie_nodes", r'`attach\("sqrt8"\)`, .*', "Llama 1B")
     gpt2 = read_cells("predictions.md", "pcie_nodes", r'`attach\("sqrt8"\)`, DDP', "GPT-2")
-    return f"it is {format_gain(llama)} shorter, but {format_loss(gpt2)} longer for GPT-2 under DDP"
+    return f"it is {format_gain(llama)} shorter for Llama 1B, but {format_loss(gpt2)} longer for GPT-2 under DDP"
 
 
 def describe_h100s() -> str:
