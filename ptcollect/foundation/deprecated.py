@@ -8,7 +8,7 @@ import inspect
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -148,12 +148,19 @@ CONTEXT_FIELDS = frozenset([*_CALL_FIELDS, "owned"])
 class ContextSpellings:
     """A mixin that lets programs read the earlier fields of `Context`."""
 
-    if not TYPE_CHECKING:  # type checkers should still reject unknown names
 
-        def __getattr__(self, name):
-            if name not in _CALL_FIELDS:
-                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            return attrgetter(_CALL_FIELDS[name])(self)
+class _MovedField:
+    """Reads the value at `path`. Unlike a property, it lets a program assign to the name."""
+
+    def __init__(self, path: str) -> None:
+        self._read = attrgetter(path)
+
+    def __get__(self, context: object, owner: type | None = None) -> Any:
+        return self if context is None else self._read(context)
+
+
+for _name, _path in _CALL_FIELDS.items():
+    setattr(ContextSpellings, _name, _MovedField(_path))
 
 
 def convert_context_fields(fields: Mapping[str, Any]) -> dict[str, Any]:

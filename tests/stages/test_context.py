@@ -143,3 +143,9 @@ def test_a_result_that_a_traced_stage_has_measured_does_not_keep_the_graph():
     del x
     gc.collect()
     assert reference() is None
+
+
+def test_the_classes_keep_the_members_of_earlier_releases():
+    assert IN_0_8.keys() <= set(dir(pc.Context))
+    tree, state = pc.Pipeline.engine.run(pc.scale(2.0), {"w": torch.ones(1)}, None, {})
+    assert (tree["w"].item(), state) == (2.0, {})
