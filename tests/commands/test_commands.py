@@ -489,7 +489,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[subprocess.Compl
     (folder / "shapes.json").write_text(json.dumps(SHAPES))
     options = ["--pipelines", ",".join(MEASURED), "--model-shapes", str(folder / "shapes.json"), "--repeats", "2"]
     options += ["--codecs", "int8", "--codec-size", "64KiB", "--json", str(folder / "out.json"), "--limit", "50"]
-    process = command("bench", "--local", "2", *options, bound=240)  # it can take a minute on a busy machine
+    process = command("bench", "--local", "2", *options)
     assert (folder / "out.json").exists(), process.stderr
     return process, json.loads((folder / "out.json").read_text())
 
