@@ -10,11 +10,15 @@ import argparse
 import functools
 import re
 
+import torch
+
 import ptcollect as pc
 from benchmarks import ROOT
 from benchmarks.cluster.device_counts import count_step
 from benchmarks.cluster.null_device import compile_device
 from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case, record_training
+from benchmarks.harness.figures import table
+from benchmarks.harness.hooks import save_result
 from ptcollect.parsing import ALL_SHORT_NAMES
 
 SETTINGS = {
@@ -24,6 +28,7 @@ SETTINGS = {
 }
 LEFT_OUT = ("hierarchical", "randk", "sparse_rounds")  # the first needs a mesh; the others take many minutes
 LINES = [name for name in ALL_SHORT_NAMES if name not in LEFT_OUT]
+ALSO_IN_BF16 = ("sqrt8", "int8")
 
 
 @functools.cache
@@ -36,13 +41,32 @@ def measure_excess(stock: Case, text: str) -> float:
     return count_peak(stock._replace(line=line)) - count_peak(stock)
 
 
+def measure_rows(text: str) -> dict[str, list[float]]:
+    """Return the excess in each setting by the title of its row: with float32 parameters, and for some with bf16."""
+    rows = {f'`"{text}"`': [measure_excess(stock, text) for stock in SETTINGS.values()]}
+    if text in ALSO_IN_BF16:
+        stocks = [stock._replace(param_dtype=torch.bfloat16) for stock in SETTINGS.values()]
+        rows[f'`"{text}"`, bf16 parameters'] = [measure_excess(stock, text) for stock in stocks]
+    return rows
+
+
+def format_rows(rows: dict[str, list[float]]) -> str:
+    lines = ([title, *(f"{peak:.2f}" for peak in peaks)] for title, peaks in rows.items())
+    return table(["Pipeline", *SETTINGS], lines)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--lines", nargs="+", default=LINES, help="texts for attach; by default the short names")
-    lines = parser.parse_args().lines
-    print("| Pipeline |", " | ".join(SETTINGS), "|")
-    print("|:--|" + "--:|" * len(SETTINGS))
-    for text in lines:
-        cells = [f"{measure_excess(stock, text):.2f}" for stock in SETTINGS.values()]
-        print(f"| `{text}` |", " | ".join(cells), "|", flush=True)
+    parser.add_argument("--save", action="store_true", help="update results/device_memory.json")
+    args = parser.parse_args()
+    if args.save and args.lines != LINES:
+        parser.error("--save needs the default --lines")
+    rows: dict[str, list[float]] = {}
+    for text in args.lines:
+        print(f"recording {text}", flush=True)
+        rows |= measure_rows(text)
+    print(format_rows(rows))
+    if args.save:
+        save_result("device_memory", "peaks", {"rows": rows})
     return 0
