@@ -17,17 +17,25 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.convergence.finetune import evaluate, load_sequences
-from benchmarks.convergence.finetune_smol import MODEL, UNTIMED_STEPS, load_model
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import launch, read_peak_bytes, reduce_max, reset_peak_bytes, save_result, wrap_in_ddp
 from benchmarks.harness.torch_pair import AllToAllPair, ShardedOptimizer
 
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TITLES = {
     "zero": "ZeroRedundancyOptimizer, bf16 hook",
     "pair": "torch's all-to-all and all-gather, bf16",
     "sqrt8": "The example, sqrt8",
 }
 LEARNING_RATE = 1e-4
+UNTIMED_STEPS = 2  # DDP rebuilds its buckets in the second
+
+
+def load_model() -> nn.Module:
+    from transformers import AutoModelForCausalLM
+
+    torch.manual_seed(0)
+    return AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32, use_cache=False).train()
 
 
 def set_up(name: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -40,7 +48,7 @@ def set_up(name: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimize
 
 
 def train(name: str, steps: int) -> dict[str, Any]:
-    model, (training, held_out) = load_model(uses_lora=False), load_sequences(MODEL)
+    model, (training, held_out) = load_model(), load_sequences(MODEL)
     initial_loss, seconds, optimizer_seconds = evaluate(model, held_out), [], []
     wrapped, optimizer = set_up(name, model)
     reset_peak_bytes()
@@ -80,7 +88,7 @@ def main() -> None:
     if args.steps <= UNTIMED_STEPS:
         parser.error(f"--steps must be more than {UNTIMED_STEPS}")
     # The ranks' network namespaces have no route to the hub.
-    load_model(uses_lora=False)
+    load_model()
     load_sequences(MODEL)
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
     runs = {name: launch(train, name, args.steps, link=args.link) for name in args.contenders}

@@ -47,9 +47,13 @@ EIGHT_BITS = {
     "`int8()`": PLAIN.format("int8()"),
 }
 FOUR_BITS = {
-    f"`{codec}`{suffix}": template.format(codec)
-    for codec in ("sqrt4()", "int4()", "rotated()", "fp4()", "fp4(block=32)", 'fp4("e3m0", block=32)')
-    for suffix, template in (("", PLAIN), (" with feedback", FEEDBACK))
+    "`sqrt4()` with feedback": FEEDBACK.format("sqrt4()"),
+    "`int4()`": PLAIN.format("int4()"),
+    "`rotated()`": PLAIN.format("rotated()"),
+    "`fp4()`": PLAIN.format("fp4()"),
+    "`fp4(block=32)`": PLAIN.format("fp4(block=32)"),
+    "`fp4(block=32)` with feedback": FEEDBACK.format("fp4(block=32)"),
+    '`fp4("e3m0", block=32)`': PLAIN.format('fp4("e3m0", block=32)'),
 }
 PIPELINES = MAIN | MUON | EIGHT_BITS | FOUR_BITS
 CENTERED = {f'`"{name}"`, gradients of zero mean': name for name in ("sqrt8", "sqrt4")}

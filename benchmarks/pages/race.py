@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from statistics import mean
 
-from benchmarks.convergence.race import ALONE, CONTENDERS, SEEDS, read_tuned, select_finalists
+from benchmarks.convergence.race import ALONE, SEEDS, select_finalists
 from benchmarks.harness.hooks import read_results
 
 
@@ -27,11 +27,3 @@ def list_final_rows() -> Iterator[list[str]]:
     for name, seconds in times.items():
         spread = f"{mean(seconds):.0f} ({min(seconds):.0f} to {max(seconds):.0f})"
         yield [name, f"{mean(batches[name]):.0f}", spread, f"{mean(times[ALONE]) / mean(seconds):.2f}"]
-
-
-def list_screening_rows() -> Iterator[list[str]]:
-    """Yield a table row for each contender with its best learning rate, and its batches and time to the target loss."""
-    for name in CONTENDERS:
-        tuned, screened = read_tuned(name), read_results("race")[f"{name} / screen"]
-        times = [f"{1000 * screened['seconds_per_batch']:.0f}", f"{screened['seconds']:.0f}"]
-        yield [name, f"{tuned['rate']:g}", f"{tuned['batches']}", *times]

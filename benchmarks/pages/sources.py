@@ -25,7 +25,6 @@ class Source(NamedTuple):
 SITE_CONTENDERS = ("torchft_16", "float32", "int8")
 MEASURED = (
     Source("Training step", "link_speed --save"),
-    Source("Four bits, and LoRA", "finetune_smol --save"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
     Source("Time to a target loss", "race --phases final", "seed [1-9]"),
     Source(

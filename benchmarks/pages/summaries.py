@@ -7,9 +7,18 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.cluster import finetune_readme, host_time, one_machine, pcie_nodes, readme_chain, sharded_step
+from benchmarks.cluster import (
+    device_memory,
+    finetune_readme,
+    host_time,
+    one_machine,
+    pcie_nodes,
+    published_steps,
+    readme_chain,
+    sharded_step,
+)
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
-from benchmarks.convergence import finetune_sharded, finetune_smol, further_steps
+from benchmarks.convergence import finetune_sharded, further_steps, update_error
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
@@ -117,6 +126,10 @@ def format_from_scratch() -> str:
     return format_table(["Pipeline", "Bytes per rank and step", "Loss"], rows)
 
 
+def format_adamw_errors(pipelines: dict[str, str]) -> str:
+    return update_error.format_adamw_table(read_results("update_error"), pipelines)
+
+
 def format_goodput() -> str:
     run = read_results("chaos")
     rows = [
@@ -157,8 +170,13 @@ SUMMARIES = {
     "clusters": format_clusters,
     "predicted_steps": format_predicted_steps,
     "one_machine": lambda: one_machine.format_rows(read_results("one_machine")["steps"]["rows"]),
-    "finetune_smol": lambda: finetune_smol.format_runs(read_results("finetune_smol")["200mbit"]["runs"]),
     "further_steps": lambda: further_steps.format_table(read_results("further_steps")),
+    "codec_errors": lambda: format_adamw_errors(update_error.MAIN),
+    "eight_bit_errors": lambda: format_adamw_errors(update_error.EIGHT_BITS),
+    "four_bit_errors": lambda: format_adamw_errors(update_error.FOUR_BITS),
+    "centered_errors": lambda: format_adamw_errors(update_error.CENTERED),
+    "muon_errors": lambda: update_error.format_muon_table(read_results("update_error")),
+    "device_memory": lambda: device_memory.format_rows(read_results("device_memory")["peaks"]["rows"]),
     "plan_on_gpus": format_plan_errors,
     "pcie_nodes": lambda: pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]),
     "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
@@ -167,6 +185,7 @@ SUMMARIES = {
     "readme_chain_gpt2": lambda: format_readme_chain(("GPT-2",), ("hook", "ring", "loop")),
     "readme_chain_small": lambda: format_readme_chain(("ResNet-50", "LoRA"), ("hook", "ring", "loop", "attach")),
     "host_time": lambda: host_time.format_costs(read_results("host_time")["costs"]["jobs"]),
+    "published_steps": published_steps.format_errors,
     "plan_host_time": format_plan_host_time,
     "readme_programs": format_readme_programs,
     "sharded_step": lambda: sharded_step.format_layouts(read_results("sharded_step")["100mbit"]["layouts"]),

@@ -11,7 +11,6 @@ from benchmarks.convergence.loss_curves import list_steps_to_target
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages import distance
 from benchmarks.pages.names import FROM_SCRATCH
-from benchmarks.pages.race import list_screening_rows
 from benchmarks.sync import targets
 from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
 
@@ -107,9 +106,6 @@ def format_existing_jobs(results: dict[str, Any]) -> str:
 
 TABLES = {
     "existing_jobs": lambda: format_existing_jobs(read_results("existing_jobs")),
-    "race_screening": lambda: format_table(
-        ["Contender", "Learning rate", "Steps", "Milliseconds per step", "Estimated seconds"], list_screening_rows()
-    ),
     "long_link_plan": lambda: distance.format_plan(read_results("long_links")),
     "plan_accuracy": format_plan_accuracy,
     "shapes": format_shapes,

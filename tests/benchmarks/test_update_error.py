@@ -1,10 +1,9 @@
-"""The benchmark `update_error`, and the pages that quote it."""
+"""The benchmark `update_error`, and its recorded results."""
 
 import pytest
 import torch
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR, ROOT
 from benchmarks.convergence import update_error
 from benchmarks.convergence.sampled_gradients import BATCHES, MODELS
 from benchmarks.harness.hooks import read_results
@@ -27,14 +26,3 @@ def test_weighted_block_samples_reproduce_the_error_of_the_whole_model(monkeypat
 def test_recorded_adamw_update_errors_of_sqrt8_and_sqrt4_are_within_their_limits(name, limit):
     results = read_results("update_error")
     assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
-
-
-def test_documented_tables_match_the_recorded_results():
-    results = read_results("update_error")
-    guide = (ROOT / "docs" / "compression.md").read_text(encoding="utf-8")
-    assert update_error.format_adamw_table(results, update_error.MAIN) in guide
-    details = (RESULTS_DIR / "convergence.md").read_text(encoding="utf-8")
-    assert update_error.format_adamw_table(results, update_error.EIGHT_BITS) in details
-    assert update_error.format_adamw_table(results, update_error.FOUR_BITS) in details
-    assert update_error.format_adamw_table(results, update_error.CENTERED) in details
-    assert update_error.format_muon_table(results) in details
