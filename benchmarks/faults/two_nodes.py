@@ -6,8 +6,9 @@ Kills: with one rank a node, a run is killed ten times and restarted, keeping on
 nodes must equal those of an uninterrupted run bitwise. A kill counts as during a save if it leaves the marker of an
 incomplete checkpoint on a killed node. If only one node is killed, the other must exit by itself.
 
-Traffic: with two ranks a node, DiLoCo and `--nodes`, each node's interface counter must be within 10 % of twice the
-plan for two ranks. The difference of two runs of different length removes start-up and the final average.
+Traffic: with two ranks a node, DiLoCo and `--nodes`, each node's interface counter must be within 10 % of the plan
+for two ranks, because a node's ranks divide the traffic. The difference of two runs of different length removes
+start-up and the final average.
 """
 
 from __future__ import annotations
@@ -223,7 +224,7 @@ def measure_traffic(network: netlab.Network, inputs: Path, model: torch.nn.Modul
         Run(network, inputs, f"traffic-{steps}", options, ranks_per_node).train_to_end()
         sent[steps] = [read_sent_bytes(network.interface, network.prefixes[node]) - before[node] for node in NODES]
     plan = pc.plan(pc.parse(DILOCO), dict(model.named_parameters()), world=len(NODES), link=pc.Link(RATE))
-    planned = [ranks_per_node * plan.bytes[node] / plan.steps * EVERY for node in NODES]
+    planned = [plan.bytes[node] / plan.steps * EVERY for node in NODES]
     measured = [(sent[LONG][node] - sent[SHORT][node]) / (LONG - SHORT) * EVERY for node in NODES]
     return {
         "pipeline": DILOCO,
