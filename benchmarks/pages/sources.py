@@ -41,6 +41,7 @@ MEASURED = (
 PREDICTED = (
     Source("Predicted step times", "predicted_steps --save"),
     Source("The host's time", "host_time --save"),
+    Source("Device memory", "device_memory --save"),
     Source("One machine without NVLink", "one_machine --save"),
     Source("Nodes without NVLink", "pcie_nodes --save"),
     Source("The README's chain", "readme_chain --only steps --save", "steps"),
