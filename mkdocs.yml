@@ -61,7 +61,6 @@ nav:
       - Upgrading: upgrading.md
   - Contribute:
       - Design: design.md
-      - Stand-in GPUs: standins.md
 
 theme:
   name: material

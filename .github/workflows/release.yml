@@ -1,3 +1,13 @@
+# `make dist` builds the sdist and a manylinux wheel into `dist/`, on Linux. It checks their metadata, and fails if the
+# wheel lacks its kernels. One wheel serves all versions of Python and torch on its architecture. Other platforms
+# install from the sdist.
+#
+# Before the first upload, create the GitHub environment `pypi` with the maintainers as required reviewers. Then
+# register `release.yml` and that environment on PyPI as a *pending* trusted publisher, under your account's publishing
+# settings, because the project does not exist there until the first upload. GitHub offers required reviewers only for
+# public repositories or with Enterprise. Elsewhere, the job `publish` fails before it uploads anything, so upload the
+# workflow's artifacts yourself.
+
 name: Release
 
 on:

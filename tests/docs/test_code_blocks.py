@@ -1,4 +1,4 @@
-"""Run the code blocks of the documentation; CONTRIBUTING.md explains what each block language means."""
+"""Run the code blocks of the documentation; tests/README.md explains what each block language means."""
 
 from __future__ import annotations
 

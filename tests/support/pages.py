@@ -10,6 +10,8 @@ DOCS = ROOT / "docs"
 PAGES = [
     *sorted(ROOT.glob("*.md")),
     ROOT / "examples" / "README.md",
+    ROOT / "tests" / "README.md",
+    ROOT / "tests" / "cuda" / "standins" / "README.md",
     *sorted((ROOT / "benchmarks").rglob("*.md")),
     *sorted(DOCS.rglob("*.md")),
 ]
