@@ -20,6 +20,7 @@ PAGES_WITH_TABLES = (
     DOCS / "benchmarks.md",
     DOCS / "predictions.md",
     DOCS / "compression.md",
+    DOCS / "design.md",
     *sorted(RESULTS_DIR.glob("*.md")),
 )
 MARKED_TABLE = re.compile(r"(<!-- table: (\w+) -->).*?(<!-- end -->)", re.DOTALL)

@@ -32,10 +32,7 @@ MEASURED = (
         f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",
         "|".join(SITE_CONTENDERS),
     ),
-    Source("The README's programs", "finetune_readme --save"),
-    Source("A call of the README's chain", "readme_chain --only calls --save", "calls"),
-    Source("Sharded optimizers", "sharded_step --save", "100mbit"),
-    Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
+    Source("The core in plain torch", "core_speed --save"),
     Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),
 )
 PREDICTED = (
@@ -44,10 +41,14 @@ PREDICTED = (
     Source("Device memory", "device_memory --save"),
     Source("One machine without NVLink", "one_machine --save"),
     Source("Nodes without NVLink", "pcie_nodes --save"),
-    Source("The README's chain", "readme_chain --only steps --save", "steps"),
-    Source("Sharded optimizers", "sharded_step --predict --save", "predicted"),
+    Source("Hooks and direct calls, predicted", "readme_chain --only steps --save", "steps"),
+    Source("Sharded optimizers, predicted", "sharded_step --predict --save", "predicted"),
 )
 IN_RESULTS = (
+    Source("Hooks and direct calls", "finetune_readme --save"),
+    Source("One call", "readme_chain --only calls --save", "calls"),
+    Source("Sharded optimizers", "sharded_step --save", "100mbit"),
+    Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )

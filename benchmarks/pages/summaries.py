@@ -17,14 +17,15 @@ from benchmarks.cluster import (
     readme_chain,
     sharded_step,
 )
-from benchmarks.cluster.predicted_steps import format_plans, format_steps
+from benchmarks.cluster.predicted_steps import format_plans, format_ratios, format_steps
 from benchmarks.convergence import finetune_sharded, further_steps, update_error
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
-from benchmarks.pages.sources import IN_RESULTS, MEASURED, PREDICTED, SITE_CONTENDERS, Source, list_source_rows
+from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
 from benchmarks.pages.tables import format_table
+from benchmarks.sync import core_speed
 from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
@@ -43,9 +44,9 @@ SITE_TITLES = {
 
 
 def add_source(table: str, title: str) -> str:
-    """Append to `table` the command and the commits with which the benchmark called `title` was run."""
-    ((command, commits),) = (row[1:3] for row in list_source_rows(IN_RESULTS) if row[0] == title)
-    return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}."
+    """Append to `table` the command, commits and torch releases with which the benchmark called `title` was run."""
+    ((_, command, commits, releases),) = list_source_rows(source for source in TIMINGS if source.title == title)
+    return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}, torch {releases}."
 
 
 def format_link_speed() -> str:
@@ -78,7 +79,7 @@ def format_clusters() -> str:
 
 
 def format_predicted_steps() -> str:
-    return format_steps(read_results("predicted_steps")["steps"]["rows"])
+    return add_source(format_steps(read_results("predicted_steps")["steps"]["rows"]), "Predicted step times")
 
 
 def format_plan_errors() -> str:
@@ -100,7 +101,7 @@ def format_readme_chain(models: tuple[str, ...], programs: tuple[str, ...]) -> s
 
 def format_readme_programs() -> str:
     rows = finetune_readme.list_rows(read_results("finetune_readme")["programs"]["runs"])
-    return format_table(finetune_readme.HEADER, rows)
+    return add_source(format_table(finetune_readme.HEADER, rows), "Hooks and direct calls")
 
 
 def format_finetune() -> str:
@@ -143,7 +144,7 @@ def format_goodput() -> str:
 def format_headlines() -> str:
     """Return the README's table: the step times of five contenders, with their loss and memory."""
     hooks, rows = HEADLINE_CONTENDERS, []
-    for link, title in (("200mbit", "at 200 Mbit/s"), ("500mbit", "at 500 Mbit/s"), ("loopback", "on one host")):
+    for link, title in (("200mbit", "at 200 Mbit/s"), ("loopback", "on one host")):
         samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
         cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
         rows.append([f"Seconds per step {title}", *cells])
@@ -169,31 +170,52 @@ SUMMARIES = {
     "sites": format_sites,
     "clusters": format_clusters,
     "predicted_steps": format_predicted_steps,
-    "one_machine": lambda: one_machine.format_rows(read_results("one_machine")["steps"]["rows"]),
+    "predicted_ratios": lambda: format_ratios(read_results("predicted_steps")["steps"]["rows"]),
+    "core_speed": lambda: core_speed.format_calls(read_results("core_speed")["calls"]["seconds"]),
+    "one_machine": lambda: add_source(
+        one_machine.format_rows(read_results("one_machine")["steps"]["rows"]), "One machine without NVLink"
+    ),
     "further_steps": lambda: further_steps.format_table(read_results("further_steps")),
     "codec_errors": lambda: format_adamw_errors(update_error.MAIN),
     "eight_bit_errors": lambda: format_adamw_errors(update_error.EIGHT_BITS),
     "four_bit_errors": lambda: format_adamw_errors(update_error.FOUR_BITS),
     "centered_errors": lambda: format_adamw_errors(update_error.CENTERED),
     "muon_errors": lambda: update_error.format_muon_table(read_results("update_error")),
-    "device_memory": lambda: device_memory.format_rows(read_results("device_memory")["peaks"]["rows"]),
+    "device_memory": lambda: add_source(
+        device_memory.format_rows(read_results("device_memory")["peaks"]["rows"]), "Device memory"
+    ),
     "plan_on_gpus": format_plan_errors,
-    "pcie_nodes": lambda: pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]),
-    "readme_calls": lambda: readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]),
+    "pcie_nodes": lambda: add_source(
+        pcie_nodes.format_rows(read_results("pcie_nodes")["steps"]["rows"]), "Nodes without NVLink"
+    ),
+    "readme_calls": lambda: add_source(
+        readme_chain.format_calls(read_results("readme_chain")["calls"]["seconds"]), "One call"
+    ),
     # The table `predicted_steps` has `attach` for Llama 1B and GPT-2.
     "readme_chain_llama": lambda: format_readme_chain(("Llama 1B",), ("hook", "ring", "loop", "flat")),
     "readme_chain_gpt2": lambda: format_readme_chain(("GPT-2",), ("hook", "ring", "loop")),
-    "readme_chain_small": lambda: format_readme_chain(("ResNet-50", "LoRA"), ("hook", "ring", "loop", "attach")),
-    "host_time": lambda: host_time.format_costs(read_results("host_time")["costs"]["jobs"]),
+    "readme_chain_small": lambda: add_source(
+        format_readme_chain(("ResNet-50", "LoRA"), ("hook", "ring", "loop", "attach")),
+        "Hooks and direct calls, predicted",
+    ),
+    "host_time": lambda: add_source(
+        host_time.format_costs(read_results("host_time")["costs"]["jobs"]), "The host's time"
+    ),
     "published_steps": published_steps.format_errors,
     "plan_host_time": format_plan_host_time,
     "readme_programs": format_readme_programs,
-    "sharded_step": lambda: sharded_step.format_layouts(read_results("sharded_step")["100mbit"]["layouts"]),
-    "sharded_predicted": lambda: sharded_step.format_predictions(read_results("sharded_step")["predicted"]["jobs"]),
-    "finetune_sharded": lambda: finetune_sharded.format_runs(read_results("finetune_sharded")),
+    "sharded_step": lambda: add_source(
+        sharded_step.format_layouts(read_results("sharded_step")["100mbit"]["layouts"]), "Sharded optimizers"
+    ),
+    "sharded_predicted": lambda: add_source(
+        sharded_step.format_predictions(read_results("sharded_step")["predicted"]["jobs"]),
+        "Sharded optimizers, predicted",
+    ),
+    "finetune_sharded": lambda: add_source(
+        finetune_sharded.format_runs(read_results("finetune_sharded")), "Sharded optimizers, fine-tuning"
+    ),
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,
     "goodput": format_goodput,
     "sources": lambda: format_sources(MEASURED),
-    "prediction_sources": lambda: format_sources(PREDICTED),
 }

@@ -3,6 +3,10 @@
 The model is a transformer with 101 MB of gradients and a batch of 16 tokens, so synchronization dominates the step.
 Contenders take turns, and a ratio is the median of the ratios within repetitions. The exit code is 1 if a figure
 misses its target in `targets.py`.
+
+A sample lasts until the slowest rank returns. Emulated links use TCP Reno, because single steps vary more with BBR.
+The manual shows the scenarios `steps` and `shapes`. The others are for comparing two commits; `caps` sweeps the size of
+the buckets. Costs that can be counted instead of timed are asserted in tests/laws/test_cost_guard.py.
 """
 
 from __future__ import annotations

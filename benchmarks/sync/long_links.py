@@ -3,6 +3,22 @@
 `latency` sends few bytes in many messages, `loss` sends dense gradients over a lossy link, `plan` compares predicted
 and measured rounds, and `distilgpt2` trains with DiLoCo beside torchft. Each result updates results/long_links.json,
 except with --small or --unshaped. The exit code is 1 if the two sites end with different parameters.
+
+Links:
+  latency           2 ranks, 200 Mbit/s, 200 ms round trip, BBR
+  loss, distilgpt2  2 ranks, 100 Mbit/s, 80 ms round trip, 0.05 percent loss, Reno
+  plan              4 ranks, 50 Mbit/s, 100 ms round trip, BBR
+
+Predictions use the bandwidth and codec speeds measured before the rounds, with the round trip as the latency. The
+nominal prediction uses the link's rate and no codec time.
+
+DiLoCo contenders share the initial weights, data, four AdamW steps per round and the Nesterov outer step. Each uses a
+lighthouse. A round runs from the last local step until both sites have the result; nothing overlaps it. The distance
+between two contenders is the norm of the difference of their total updates over the norm of one, estimated from 64
+random projections.
+
+torchft runs twice: with one bucket, and with one all-reduce per parameter over 16 gloo connections. Its first round
+includes connecting, so compare the later ones.
 """
 
 from __future__ import annotations
@@ -128,7 +144,7 @@ def run_section(section: str, link: Distant, args: argparse.Namespace) -> Iterat
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=LINKS, default=list(LINKS))
     parser.add_argument("--repetitions", type=int, default=3, help="timed calls after the warm-up (default 3)")
     parser.add_argument("--rounds", type=int, default=2, help="DiLoCo rounds of distilgpt2 (default 2)")

@@ -34,9 +34,11 @@ EDITED = {
 
 
 def test_the_first_page_of_the_site_has_the_opening_of_the_readme():
-    opening, heading, _ = TEXT.partition("## In a training loop")
+    opening, heading, _ = TEXT.partition("**Your own function**")
     assert heading
-    assert (DOCS / "index.md").read_text(encoding="utf-8").startswith(opening.replace("](docs/", "]("))
+    page = (DOCS / "index.md").read_text(encoding="utf-8")
+    unwrapped = re.sub(r"\(\n +(.*)\n\)", r"(\1)", page)  # the site's code blocks are narrower
+    assert unwrapped.startswith(opening.replace("](docs/", "]("))
 
 
 def test_the_readme_explains_every_stage_of_its_programs():
