@@ -26,8 +26,8 @@ LEGEND = (
     ),
     "limit: minimum time to send these bytes on each rank's fastest link, excluding latency; of limit: limit / time",
     (
-        "error: relative error of the first call's result against the exact mean; error feedback sends the residual in "
-        "later calls"
+        "error: relative error of the first call, on gradients of varying scale, with each element normalized as in "
+        "AdamW; error feedback sends the residual in later calls"
     ),
 )
 MARK = "[bold red]FAILED[/bold red]"

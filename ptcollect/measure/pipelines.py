@@ -39,7 +39,7 @@ class PipelineTime:
     """The time relative to the baseline in the same repetition."""
     off: float | None
     """The relative error of the first call: the norm of its difference from the exact mean, over the norm of the mean.
-    The error-feedback residual counts as error."""
+    Each element is first divided by its scale, as in AdamW. The error-feedback residual counts as error."""
     failed: str = ""
     """The error message, if the measurement failed."""
     bf16_seconds: Spread | None = None
@@ -84,8 +84,7 @@ def measure_pipelines(
         The baseline first, then the pipelines in order.
     """
     rank, n = dist.get_rank(), dist.get_world_size()
-    generator = torch.Generator().manual_seed(rank)
-    tree = {path: torch.randn(tuple(shape), generator=generator).to(device) for path, shape in shapes.items()}
+    tree, scales = _draw_gradients(shapes, rank, device)
     flat = torch.cat([leaf.reshape(-1) for leaf in tree.values()])
     mean = flat.clone()
     _all_reduce(mean)
@@ -106,7 +105,7 @@ def measure_pipelines(
             elif contender.name == BASELINE:
                 _time_contender(contender, calls, device)
             else:
-                _check_first_call(contender, tree, mean)
+                _check_first_call(contender, tree, mean, scales)
         except Exception as error:  # whatever one pipeline raises, the others are still worth measuring
             contender.failed = f"rank {rank}: {type(error).__name__}: {error}"
     *results, bf16 = _gather_results(contenders, flat.nbytes, device)
@@ -124,6 +123,17 @@ class Carried:
     def __call__(self, tree: Any) -> Any:
         result, self.state = self.pipeline.update(tree, self.state, **self.options)
         return result
+
+
+def _draw_gradients(
+    shapes: Mapping[str, Sequence[int]], rank: int, device: torch.device
+) -> tuple[dict[str, Tensor], Tensor]:
+    """Return random gradients, and the flat scales of their elements, which are the same on all ranks."""
+    shared, local = torch.Generator().manual_seed(0), torch.Generator().manual_seed(1 + rank)
+    # With equal scales, int8 would look as accurate as sqrt8. Log-normal ones rank codecs as real gradients do.
+    scales = {path: torch.randn(tuple(shape), generator=shared).exp_() for path, shape in shapes.items()}
+    tree = {path: torch.normal(0.0, scale, generator=local).to(device) for path, scale in scales.items()}
+    return tree, torch.cat([scale.reshape(-1) for scale in scales.values()]).to(device)
 
 
 def _build_contender(name: str, pipeline: pc.Pipeline, tree: dict[str, Tensor]) -> _Contender:
@@ -162,7 +172,7 @@ def _time_contender(contender: _Contender, calls: int, device: torch.device) -> 
     return total / calls
 
 
-def _check_first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor) -> None:
+def _check_first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor, scales: Tensor) -> None:
     """Run `contender` once, and record its traffic and its relative error from the exact `mean`.
 
     Raises:
@@ -176,7 +186,7 @@ def _check_first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tens
             "the pipeline's result on the benchmark's gradients is not finite (NaN or Inf), so it was not timed; "
             "check its stages and options for an overflow"
         )
-    contender.off = float((got - mean).norm() / mean.norm())
+    contender.off = float(((got - mean) / scales).norm() / (mean / scales).norm())
 
 
 def _failed_anywhere(contender: _Contender, device: torch.device) -> bool:

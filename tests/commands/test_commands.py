@@ -564,7 +564,18 @@ def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):
 def test_bench_reports_the_numerical_error_of_each_pipeline(measured: tuple[Any, dict[str, Any]]):
     dense, int8 = measured[1]["pipelines"][1:3]
     assert 0 <= dense["off"] < 1e-6
-    assert 1e-4 < int8["off"] < 5e-2  # 1/254 of a block's largest number, roughly
+    assert 0.02 < int8["off"] < 0.3
+
+
+@on_ranks(2)
+def test_bench_ranks_codecs_as_their_update_errors_on_real_gradients(rank: int, n: int):
+    names = ("bf16", "sqrt8", "int8", "sqrt4", "int4", "topk")  # in the order of docs/compression.md's errors
+    _, *times = measure_pipelines(
+        {name: pc.parse(name) for name in names}, {"a": (256, 256)}, 1, lambda turns, _: turns
+    )
+    errors = {time.name: time.off for time in times}
+    assert list(errors.values()) == sorted(errors.values()), errors
+    assert errors["int8"] > 3 * errors["sqrt8"], errors
 
 
 def test_bench_times_codecs(measured: tuple[Any, dict[str, Any]]):
