@@ -27,13 +27,13 @@ from benchmarks.cluster.recorded_training import ALONE, STOCK_BF16, Case
 from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES, TOKENS, predict_on_hosts, predict_step
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
+from ptcollect.commands.advice import Choice, choose
 from ptcollect.commands.arguments import read_codec
-from ptcollect.commands.gpu_advice import MARGIN, choose_winner
 from ptcollect.commands.gpu_candidates import compare_on_gpus
 
 EIGHT_BITS = ("int8", "sqrt8")
 LINES = ("dense", "bf16", *EIGHT_BITS)
-ADVISED = ("dense", "bf16", "sqrt8")  # by default, `plan` lists "int8" only for comparison
+SIMULATED = (*LINES, "sqrt4")
 SIMULATIONS = ("seconds", "seconds_with_fast_host", "seconds_with_host")
 """The keys of a row's step times: without a host, on the fast one and on the slow one."""
 
@@ -43,6 +43,7 @@ class Setting(NamedTuple):
     case: Case
     machine: str = "A100"
     lines: tuple[str, ...] = EIGHT_BITS
+    """The pipelines that are compared with `plan`. Every setting also simulates "sqrt4"."""
     max_ratio: float | None = None
     """The bound on the step time of `EIGHT_BITS` over the stock setting's."""
 
@@ -76,8 +77,8 @@ def predict_setting(setting: Setting) -> dict[str, Any]:
     """Return each pipeline's simulated step time, without a host and on both, and the predictions of `plan`."""
     machine, tokens = MACHINES[setting.machine], TOKENS[setting.case.model]
     seconds, with_fast_host, with_host = {}, {}, {}
-    for line in (ALONE, STOCK_BF16, *setting.lines):
-        weights = setting.case.weights if line in setting.lines else None
+    for line in (ALONE, STOCK_BF16, *setting.lines, "sqrt4"):
+        weights = None if line in (ALONE, STOCK_BF16) else setting.case.weights
         journal = record_with_calls(setting.case._replace(line=line, weights=weights))
         seconds[line] = predict_step(journal, machine, tokens)
         with_fast_host[line], with_host[line] = predict_on_hosts(journal, machine, tokens).values()
@@ -88,7 +89,7 @@ def predict_setting(setting: Setting) -> dict[str, Any]:
 
 
 def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
-    """Return the step times that `plan --backend nccl` predicts, and which of its default pipelines it recommends."""
+    """Return the step times that `plan --backend nccl` predicts, and the winner by these times."""
     case, machine = setting.case, MACHINES[setting.machine]
     inside, between = pc.Link(machine.within, COLLECTIVE_SECONDS), pc.Link(machine.uplink, machine.hop)
     rows = compare_on_gpus(
@@ -103,18 +104,13 @@ def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
         micro_batches=case.micro_batches,
         weights=None if case.weights is None else read_codec(case.weights),
     )
-    winner = choose_winner([row for row in rows if row.name in (STOCK_BF16, *ADVISED)], compute)
-    return {"planned_seconds": {row.name: compute + row.seconds for row in rows}, "advice": winner.name}
+    seconds = {row.name: compute + row.seconds for row in rows}
+    return {"planned_seconds": seconds, "advice": find_winner(seconds)}
 
 
 def find_winner(seconds: dict[str, float]) -> str:
-    """Return the name of the method to recommend, given each method's step time.
-
-    The fastest pipeline in `ADVISED` wins if it beats stock torch in bf16 by more than `MARGIN`, the threshold that
-    `plan` uses. Otherwise the result is `STOCK_BF16`.
-    """
-    fastest = min((line for line in seconds if line in ADVISED), key=seconds.__getitem__)
-    return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
+    """Return `STOCK_BF16` or "sqrt8", whichever the rule of `plan` chooses at these step times."""
+    return choose([Choice(line, seconds[line]) for line in (STOCK_BF16, "sqrt8") if line in seconds]).name
 
 
 def format_host_ratios(fast: float, slow: float) -> str:
@@ -123,15 +119,27 @@ def format_host_ratios(fast: float, slow: float) -> str:
 
 
 def format_steps(rows: list[dict[str, Any]], key: str = "seconds") -> str:
-    names = [f'`"{line}"`' for line in LINES]
+    names = [f'`"{line}"`' for line in SIMULATED]
     header = ["Predicted step, ms", "Compute alone", "Stock bf16", *names, "sqrt8 / stock", "Fast / slow host"]
     lines = []
     for row in rows:
         times = {line: f"{1000 * seconds:,.0f}" for line, seconds in row[key].items()}
-        cells = [times.get(line, "") for line in (ALONE, STOCK_BF16, *LINES)]
+        cells = [times.get(line, "") for line in (ALONE, STOCK_BF16, *SIMULATED)]
         ratio, *on_hosts = (row[each]["sqrt8"] / row[each][STOCK_BF16] for each in SIMULATIONS)
         lines.append([row["title"], *cells, f"{ratio:.2f}", format_host_ratios(*on_hosts)])
     return table(header, lines)
+
+
+def format_ratios(rows: list[dict[str, Any]]) -> str:
+    """Return the manual's summary: the stock step, and those of sqrt8 and sqrt4 relative to it on both hosts."""
+    lines = []
+    for row in rows:
+        cells = [f"{1000 * row['seconds'][line]:,.0f}" for line in (ALONE, STOCK_BF16)]
+        for line in ("sqrt8", "sqrt4"):
+            fast, slow = (row[key][line] / row[key][STOCK_BF16] for key in SIMULATIONS[1:])
+            cells.append(format_host_ratios(fast, slow))
+        lines.append([row["title"], *cells])
+    return table(["Predicted step", "Compute alone, ms", "Stock bf16, ms", '`"sqrt8"`', '`"sqrt4"`'], lines)
 
 
 def format_plans(rows: list[dict[str, Any]]) -> str:

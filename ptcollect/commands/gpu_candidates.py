@@ -84,7 +84,7 @@ def compare_on_gpus(
             f"--wrapper hsdp: expected at least two nodes, each a shard group, got {world} ranks in one; "
             "pass a --ranks-per-node below --world"
         )
-    group = _Group(world, ranks_per_node, _make_uniform(link, world, node_size))
+    group = _Group(world, ranks_per_node, make_uniform(link, world, node_size))
     speeds = Speeds(codec_speed)
     step = gpu_step.StepCompute(compute, params, frozen_params, micro_batches)
     if wrapper == "fsdp":
@@ -238,7 +238,7 @@ class _Job:
         return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
 
 
-def _make_uniform(link: Link, world: int, node_size: int) -> TwoLevel:
+def make_uniform(link: Link, world: int, node_size: int) -> TwoLevel:
     """Convert `link` to a `TwoLevel` link, with one speed within nodes and one between them.
 
     For a matrix of links, each level takes its slowest pair, since collectives wait for that pair.

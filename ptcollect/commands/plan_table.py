@@ -7,7 +7,9 @@ from collections.abc import Sequence
 
 from ptcollect.commands.candidates import Candidate
 from ptcollect.commands.gpu_candidates import STOCK
+from ptcollect.commands.job import Job
 from ptcollect.commands.quantities import duration, format_number
+from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 
 WIDTH = 80
@@ -19,8 +21,8 @@ def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on
     baseline_name = STOCK if on_gpus else "dense"
     baseline = next((compute + row.seconds for row in rows if row.name == baseline_name), None)
     table = [
-        ["", "Step", "Ratio to", "MB", "Msgs", "Memory", "Time to" if by_loss else "Codec"],
-        ["Pipeline", "time", "stock" if on_gpus else "dense", "sent", "sent", "MB", "loss" if by_loss else "error"],
+        ["", "Step", "Ratio to", "MB", "Msgs", "Memory", "Time to" if by_loss else "Extra"],
+        ["Pipeline", "time", "stock" if on_gpus else "dense", "sent", "sent", "MB", "loss" if by_loss else "steps"],
     ]
     for row in rows:
         seconds = compute + row.seconds
@@ -32,7 +34,7 @@ def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on
             format_number(row.bytes / 1e6),
             format_number(row.messages),
             "unknown" if row.total_bytes is None else format_number(row.total_bytes / 1e6),
-            _format_time_to_loss(row, compute) if by_loss else _describe_codec_error(row),
+            _format_time_to_loss(row, compute) if by_loss else _format_extra_steps(row),
         ]
         table.append(cells)
 
@@ -56,12 +58,43 @@ def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, ha
     if has_nodes:
         lines.append("Traffic includes the links within a node, so a faster pipeline can send more.")
     if by_loss:
-        lines.append("Time to loss: until the loss that DDP reaches in 1000 steps.")
+        lines.append("Time to loss: until the loss that DDP reaches in 1000 steps. The advice is more cautious.")
+    else:
+        lines.append("Extra steps: a cautious estimate for the same loss, from small models.")
     if weights := next((row.weights for row in rows if row.weights is not None), None):
         lines.append(f"All rows but stock also gather the weights as {weights!r}.")
     if periods := [str(row.pipeline.period) for row in rows if row.pipeline.period > 1]:
         lines.append(f"* Local steps between synchronizations, from the top: {', '.join(periods)}.")
     lines += [f"! Warning for {row.name}: {warning}" for row in rows for warning in row.warnings]
+    return "\n".join(lines)
+
+
+def describe_assumptions(job: Job, *, has_nodes: bool) -> str:
+    """Return the text that lists the assumptions behind the predicted step times."""
+    if not job.on_gpus:
+        codecs = "" if job.codec_speed else " The table omits codec time; pass --codec-speed to add it."
+        return f"The advice allows for codec time and, unlike the table, for overlap with backward.{codecs}"
+    step = StepCompute(job.compute, job.params, job.frozen_params, job.micro_batches)
+    share = step.embedding_share
+    lines = [
+        "These are predictions; no GPU was measured. They assume:",
+        f"- Backward takes {step.backward_share:.0%} of --compute, and overlaps with transfers at no cost.",
+        f"- {share:.0%} of the gradients are sent after backward (an embedding of up to {VOCABULARY:,} tokens).",
+        "- The host needs about 0.4 ms per collective; hosts differ by a factor of two.",
+    ]
+    if step.micro_batches > 1:
+        lines.append(f"- Gradients are sent only in the last of {step.micro_batches} backward passes.")
+    if job.wrapper == "fsdp":
+        lines.append("- All rows reduce in bfloat16, and gather weights in every forward and backward.")
+        lines.append("- Weights are most of the traffic, and are compressed only with --weights sqrt8.")
+    else:
+        lines.append("- Buffers take two buckets; a large embedding can add gigabytes.")
+    if not has_nodes:
+        lines.append("- Each GPU has a link of its own, and no NVLink; see --ranks-per-node.")
+    elif job.wrapper == "hsdp":
+        lines.append("- All rows reduce in bfloat16. --compute includes FSDP2's traffic within a node.")
+    elif job.wrapper == "ddp":
+        lines.append('- On several nodes, local steps run with group="nodes".')
     return "\n".join(lines)
 
 
@@ -83,10 +116,8 @@ def _describe_link(link: Link) -> str:
     return f"{rate}, {duration(link.latency)} round trip{overhead}"
 
 
-def _describe_codec_error(row: Candidate) -> str:
-    if not any(stage.loses for stage in row.pipeline.all_stages()):
-        return "none"
-    return "fed back" if "error_feedback" in row.pipeline.state_names else "dropped"
+def _format_extra_steps(row: Candidate) -> str:
+    return "unknown" if row.allowance is None else f"{row.allowance - 1:.0%}"
 
 
 def _format_time_to_loss(row: Candidate, compute: float) -> str:

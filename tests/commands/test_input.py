@@ -119,7 +119,7 @@ def no_work(monkeypatch, tmp_path):
     """Fail the test if a command gets past argument validation. Also change to an empty working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RANK", raising=False)
-    for name in ("commands.plan.compare", "spmd", "commands.doctor.faulthandler.dump_traceback_later"):
+    for name in ("commands.job.compare", "spmd", "commands.doctor.faulthandler.dump_traceback_later"):
         monkeypatch.setattr(f"ptcollect.{name}", lambda *_, **__: pytest.fail("the work began"))
 
 

@@ -104,7 +104,7 @@ def test_with_bfloat16_parameters_the_baseline_is_plain_ddp(run):
     rows, output = run(*NODES, "--param-dtype", "bfloat16", "--compute", "1s", "--pipelines", "dense")
     assert rows[STOCK]["stages"] == close({"transfer": 0.192 / 3, "device": 0})
     assert rows["dense"]["bytes"] == close(2 * 7 / 8 * 192e6)
-    assert "keep the stock setting: plain DDP" in output
+    assert "Use plain DDP" in output
 
 
 def test_fsdp_prediction_counts_two_all_gathers_and_compresses_only_inter_node_gradients(run):
@@ -129,7 +129,7 @@ def test_under_fsdp_forward_and_backward_each_hide_only_their_own_transfer(run):
 
 
 def test_the_weights_option_applies_to_every_pipeline_except_the_baseline(run):
-    rows, output = run(*FSDP, "--weights", "int8", "--compute", "1us")
+    rows, output = run(*FSDP, "--weights", "int8", "--compute", "1us", "--pipelines", "sqrt8")
     assert rows[STOCK]["seconds"] == close(3 * 0.168)
     assert rows["sqrt8"]["stages"]["transfer"] == close((2 * 7 / 8 + 1 / 2) * INT8_BYTES / 1e9)
     assert rows["dense"]["loses"] == "nothing; weights as int8()"
@@ -161,47 +161,25 @@ def test_lora_under_fsdp_gains_from_compressed_weights_alone(run):
     lora = (*FSDP, "--params", "1M", "--frozen-params", "95M", "--compute", "100ms")
     rows, output = run(*lora)
     assert rows[STOCK]["bytes"] == 7 / 8 * (2 * 192e6 + 2e6)
-    assert "keep the stock setting" in output
-    assert "try --weights sqrt8" in output
+    assert "keep FSDP2 on all nodes and use the stock setting" in output
+    assert "only with --weights sqrt8" in output
     rows, output = run(*lora, "--weights", "sqrt8")
     assert rows["dense"]["bytes"] == close(7 / 8 * (2 * INT8_BYTES + 2e6))
     assert "\n  pc.attach('dense', model, optimizer, weights=pc.codecs.sqrt8())" in output
-    assert "try --weights" not in output
+    assert "Do not compress the weights in preference or RL training" in output
 
 
 def test_plan_recommends_sqrt8_by_default_and_states_its_convergence_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
     assert "\n  pc.attach('sqrt8', model, optimizer)" in output
-    assert "sqrt8 are assumed to need no more steps" in output
-
-
-@pytest.mark.parametrize("backend", ["nccl", "gloo"])
-def test_sqrt4_is_suggested_only_when_sqrt8_is_bandwidth_bound(run, backend):
-    job = ("--backend", backend, "--params", "11M", "--world", 2, "--bandwidth", "2200kB/s")
-    _, output = run(*job, "--compute", "1ms")
-    assert re.search(r"try sqrt4 next, at 0\.55 of .* Muon", output)  # 4.5 bits over 8.125
-    if backend == "nccl":
-        assert output.index("use sqrt8") < output.index("try sqrt4") < output.index("local steps change")
-    assert "try sqrt4" not in run(*job, "--compute", "100s", "--pipelines", "sqrt8,sqrt4")[1]
-
-
-def test_sqrt4_is_not_suggested_when_one_machine_is_faster(run):
-    job = ("--params", "500k", "--world", 2, "--bandwidth", "100kB/s", "--compute", "1ms")
-    _, output = run("--backend", "gloo", *job, "--pipelines", "sqrt8,sqrt4")
-    assert "train on one machine" in output
-    assert "try sqrt4" not in output
+    assert "It is assumed to need no extra steps" in output
 
 
 @pytest.mark.parametrize("weights", ["sqrt8", "int8"])
 def test_a_weight_codec_less_precise_than_sqrt8_gets_a_warning(run, weights):
     _, output = run(*NODES, "--compute", "10ms", "--wrapper", "fsdp", "--weights", weights)
-    assert ("prefer --weights sqrt8" in output) == (weights == "int8")
-
-
-def test_sqrt4_is_recommended_over_a_lossier_codec(run):
-    _, output = run(*NODES, "--compute", "10ms", "--pipelines", "sqrt4,sign")
-    assert "pc.attach('sqrt4', model, optimizer)\nit may need a few percent more steps" in output
+    assert ("Prefer --weights sqrt8" in output) == (weights == "int8")
 
 
 def test_under_hsdp_only_a_reducer_that_runs_per_fsdp_unit_overlaps_backward(run):
@@ -257,28 +235,15 @@ def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
 @pytest.mark.parametrize(("wrapper", "code"), [("ddp", "bf16_compress_hook"), ("hsdp", "reduce_dtype=torch.bfloat16")])
 def test_stock_pytorch_is_recommended_when_the_speedup_is_small(run, wrapper, code):
     _, output = run(*NODES, "--wrapper", wrapper, "--compute", "1s", "--pipelines", "int8")  # 1,034 ms against 1,065
-    assert re.search(rf"^keep the stock setting:\n  .*\n  .*{code}", output, re.MULTILINE)
+    assert re.search(rf"^Use the stock setting:.*(\n  .*)+{code}", output, re.MULTILINE)
 
 
-def test_advice_for_a_clear_speedup_gives_the_attach_call_and_convergence_caveats(run):
+def test_advice_for_a_clear_speedup_gives_the_attach_call_and_its_memory(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 335 ms against 365
     # Two residuals of 96 MB, and two buckets of 128 MiB.
-    assert "use int8: 0.92 of the stock step time, and 460.4 MB more memory" in output
+    assert "Use int8: 335 ms per step, 0.92 of the stock setting's 365 ms" in output
+    assert "460.4 MB more memory" in output
     assert "\n  pc.attach('int8', model, optimizer)" in output
-    assert "may need more steps: low_rank\n" in output
-    assert "local steps change the optimization: diloco\n" in output
-    assert "if memory is short, 'sqrt8'" in output
-
-
-def test_local_steps_and_low_rank_are_never_recommended(run):
-    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "low_rank,diloco")
-    assert "keep the stock setting" in output
-
-
-def test_a_pipeline_with_unknown_convergence_is_recommended_with_a_caution(run):
-    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int4")
-    assert "\n  pc.attach('int4'" in output
-    assert "compare the loss" in output
 
 
 def test_all_ranks_are_simulated_for_an_asymmetric_reducer(run):

@@ -45,11 +45,11 @@ def test_the_table_fits_in_80_columns_and_its_legend_explains_the_footnote_symbo
 
 
 def test_the_table_shows_the_expected_title_and_cell_values(run_plan):
-    _, output = run_plan("--params 1M --world 2 --bandwidth 8mbit --latency 50us --pipelines dense,bf16,int8")
+    _, output = run_plan("--params 1M --world 2 --bandwidth 8mbit --latency 50us --pipelines dense,bf16,topk")
     assert output.startswith("Predicted step for 1M parameters on 2 ranks\nNetwork: 8 Mbit/s, 50 µs round trip\n")
-    assert re.search(r"\ndense +4 s +1 +4 .* none\n", output)
-    assert re.search(r"\nbf16 +2 s +0.5 +2 .* dropped\n", output)
-    assert re.search(r"\nint8 .* fed back\n", output)
+    assert re.search(r"\ndense +4 s +1 +4 .* 0%\n", output)
+    assert re.search(r"\nbf16 +2 s +0.5 +2 .* 0%\n", output)
+    assert re.search(r"\ntopk .* unknown\n", output)
 
 
 def test_the_default_table_includes_the_diloco_recipe_with_its_steps_to_target_loss(run_plan):
@@ -62,7 +62,7 @@ def test_the_default_table_includes_the_diloco_recipe_with_its_steps_to_target_l
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_a_long_pipeline_gets_a_footnote_label_and_is_printed_unwrapped(run_plan, backend):
     text = 'chain(error_feedback(), bucketize("24MiB", device_cap="auto"), compress("int8"), average())'
-    job = f"--params 100k --world 4 --bandwidth 1mbit --compute 2s --backend {backend}"
+    job = f"--params 100k --world 4 --bandwidth 1mbit --compute 3s --backend {backend}"
     rows, output = run_plan(job, "--pipelines", text)
     assert rows[0]["name"] == text
     assert "---\n[1] " in output

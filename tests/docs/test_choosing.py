@@ -5,12 +5,15 @@ import re
 import pytest
 
 import ptcollect as pc
-from benchmarks.cluster.predicted_steps import SETTINGS, plan_setting
+from benchmarks.cluster.device_counts import count_parameters
+from benchmarks.cluster.predicted_steps import SETTINGS
+from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES
 from benchmarks.convergence import finetune, further_steps, race
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH
 from ptcollect.commands.plan import DEFAULT
 from ptcollect.commands.steps_to_loss import steps_to_loss
+from tests.commands.test_advice import read_advice, read_choices
 from tests.support.pages import DOCS
 
 PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
@@ -44,6 +47,12 @@ def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
+@pytest.fixture
+def short_table(monkeypatch):
+    """Skip the rows that the advice does not need."""
+    monkeypatch.setattr("ptcollect.commands.plan._list_default_names", lambda *_: ("dense",))
+
+
 def read_gpu_advice():
     """Parse the GPU table of docs/choosing.md into ``{"<job>, <gpu>": recommendation}``.
 
@@ -52,17 +61,45 @@ def read_gpu_advice():
     header, _, *rows = re.search(r"^\| GPUs .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
     jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
     for row in rows:
-        gpu, _, *cells = (cell.strip(' `"') for cell in row.split("|")[1:-1])
+        gpu, _, *cells = (re.sub('[`"]', "", cell).strip() for cell in row.split("|")[1:-1])
         advice |= {f"{job}, {gpu}": cell for job, cell in zip(jobs, cells, strict=True) if cell}
     return advice
 
 
 @pytest.mark.parametrize(("title", "advice"), read_gpu_advice().items())
+@pytest.mark.usefixtures("short_table")
 def test_gpu_recommendations_match_the_plan_command(title, advice):
     (setting,) = (setting for setting in SETTINGS if setting.title == title)
     (row,) = (row for row in read_results("predicted_steps")["steps"]["rows"] if row["title"] == title)
-    expected = advice.replace("keep the stock setting", "stock bf16")
-    assert plan_setting(setting, row["seconds"]["alone"])["advice"] == expected
+    case, machine = setting.case, MACHINES[setting.machine]
+    options = (
+        f"--backend nccl --wrapper {case.wrapper} --params {count_parameters(case.model)} "
+        f"--world {case.nodes * case.node_size} --ranks-per-node {case.node_size} --compute {row['seconds']['alone']}s "
+        f"--bandwidth {machine.uplink} --latency {machine.hop} --memory-bandwidth {machine.memory} "
+        f"--inside-bandwidth {machine.within} --inside-latency {COLLECTIVE_SECONDS}"
+    )
+    name, _, _ = read_choices(read_advice(options))[0]
+    assert name == advice
+
+
+def list_ratios():
+    """Yield a ratio near each end of each row, with the row's pipeline and whether it is for fine-tuning."""
+    for row in re.finditer(r"^\| (?:Below|([\d.]+) to) ([\d.]+) \| `.([^`]+).`", PAGE, re.MULTILINE):
+        is_tuning = row.start() > PAGE.index("**Fine-tuning**")
+        for ratio in (1.15 * float(row[1] or 0.01), float(row[2]) / 1.15):
+            yield pytest.param(8, ratio, row[3], is_tuning, id=f"{ratio:.3g}-{is_tuning}")
+
+
+ONE_NODE = [(2, 8, "sqrt4", False), (2, 10, "torchrun", False), (8, 92, "torchrun", True), (8, 900, "torchrun", False)]
+
+
+@pytest.mark.parametrize(("nodes", "ratio", "text", "is_tuning"), [*list_ratios(), *ONE_NODE])
+@pytest.mark.usefixtures("short_table")
+def test_cpu_recommendations_match_the_plan_command(nodes, ratio, text, is_tuning):
+    rate = 2 * (nodes - 1) / nodes * 100e6 / (2 * ratio)
+    choices = read_choices(read_advice(f"--params 25M --world {nodes} --bandwidth {rate}B/s --latency 0s --compute 2s"))
+    _, _, code = choices[-1 if is_tuning else 0]
+    assert text in (code or "dense")
 
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])

@@ -464,9 +464,9 @@ def test_the_command_reports_invalid_options(arguments, message):
 @pytest.mark.parametrize(
     ("bandwidth", "latency", "compute", "advice"),
     [
-        ("20mbit", "40ms", "50ms", "fastest to reach the same loss: pc.attach('sparse_rounds', model, optimizer)"),
-        ("10gbit", "50us", "50ms", "use DDP as it is"),
-        ("1mbit", "200ms", "50ms", "train on one machine"),
+        ("20mbit", "40ms", "50ms", "To train from scratch, use local steps"),
+        ("10gbit", "50us", "50ms", "Use plain DDP"),
+        ("1mbit", "200ms", "50ms", "Use one node"),
         ("20mbit", "20ms", "soon", "expected seconds, or text such as"),
     ],
 )
@@ -474,12 +474,6 @@ def test_the_commands_recommendation_depends_on_the_link_speed(bandwidth, latenc
     link = ("--bandwidth", bandwidth, "--latency", latency)
     done = run("--params", "1M", "--world", "4", *link, "--compute", compute)
     assert advice in " ".join(done.output.replace("│", " ").split())
-
-
-def test_plan_lists_faster_pipelines_whose_convergence_is_unknown():
-    link = ("--bandwidth", "100mbit", "--compute", "140ms")
-    done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.sparse_loco(10)")
-    assert "how many steps they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
 
 
 def test_steps_to_loss_is_none_for_unmeasured_pipelines():
@@ -502,7 +496,7 @@ def test_plain_ddp_can_be_recommended_even_if_it_was_not_among_the_pipelines():
     done = run(
         "--params", "1M", "--world", "4", "--bandwidth", "10gbit", "--compute", "200ms", "--pipelines", "topk,int8"
     )
-    assert "use DDP as it is" in done.output
+    assert "Use plain DDP" in done.output
 
 
 def test_a_measured_link_matrix_works_with_ranks_per_node(tmp_path):

@@ -65,8 +65,8 @@ def test_byte_counts_are_exact_for_tensor_sizes_not_divisible_by_the_world_size(
 
 
 @pytest.mark.parametrize(("params", "world"), [("20M", 2), ("100k", 32)])
-def test_convergence_advice_is_omitted_outside_the_benchmarked_model_and_world_sizes(params, world):
+def test_time_to_loss_is_omitted_outside_the_benchmarked_model_and_world_sizes(params, world):
     output = invoke(plan, "--params", params, "--world", world, "--compute", "1ms", "--pipelines", "bf16").output
-    assert "ranked by step time alone" in output
+    assert "of the stock setting" in output
     assert "state plus peak" in output
-    assert not [advice for advice in ("Time to loss", "one rank alone", "fastest to reach") if advice in output]
+    assert not [advice for advice in ("Time to loss", "one rank alone") if advice in output]
