@@ -20,11 +20,12 @@ from ptcollect.interpreters.runtime.launchers import find_launcher
 from ptcollect.interpreters.runtime.nodes import describe_placement
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.step.caller import TwinGroup
+from ptcollect.stages.comm.nodes import make_separate_nodes
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed
 
 
-def connect_nodes() -> dist.ProcessGroup:
+def connect_nodes(layout: ModelLayout) -> dist.ProcessGroup:
     """Return the group of this rank and its counterparts in all other nodes. All ranks must call this.
 
     Raises:
@@ -32,6 +33,14 @@ def connect_nodes() -> dist.ProcessGroup:
     """
     # A control message, because the default group may need no NCCL communicator otherwise.
     nodes = gather_nodes('attach(group="nodes")', None)
+    is_sharded = any(len(wrapper.shards) > 1 for wrapper in layout.wrappers)
+    if nodes.has_isolated_ranks and nodes.largest > 1 and not is_sharded:
+        warn_caller(
+            'attach(group="nodes"): each rank is a replica, because LOCAL_WORLD_SIZE=1. For one replica per machine, '
+            "wrap the model in DDP and export GROUP_RANK=0 on all ranks. This is harmless if that is not wanted",
+            RuntimeWarning,
+        )
+        nodes = make_separate_nodes(dist.get_world_size())  # the checkpoints of such jobs have a replica for each rank
     counterparts = [list(ranks) for ranks in zip(*nodes.ranks, strict=False)]
     launcher = find_launcher(os.environ)
     evidence = f"under {launcher.name} (this rank has {describe_placement()})"

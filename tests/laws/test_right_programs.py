@@ -73,6 +73,12 @@ ROWS = [
         ["found only one node"],
         "This is harmless if one node is meant",
     ),
+    Row(
+        existing_jobs.keep_a_replica_for_each_isolated_rank,
+        ["each rank is a replica"],
+        "This is harmless if that is not wanted",
+        ranks=3,
+    ),
     Row(existing_jobs.register_a_sparse_hook_with_its_module, ["selects from whole buckets"]),
     Row(
         existing_jobs.finalize_backward_by_hand,

@@ -38,14 +38,16 @@ def log_first_run(caller: Caller, groups: GroupSet, tree: object) -> None:
         for axis, group in list(groups.private.items())
         if axis in groups.dims
     }
+    variables = sorted({each.divided_by for each in nodes.values() if each.divided_by})
     logger.info(
-        "%s is running: adapter=%s, ranks=%d, nodes=%d, transport=%s, kernels=%s",
+        "%s is running: adapter=%s, ranks=%d, nodes=%d, transport=%s, kernels=%s%s",
         pipeline.as_typed,
         adapter,
         ranks,
         math.prod(len(each.ranks) for each in nodes.values()),
         " and ".join(sorted(transports)) or "none",
         _describe_kernels(pipeline, device) if ranks > 1 else "none",
+        "".join(f"; {variable} divides a host into several nodes" for variable in variables),
     )
 
 

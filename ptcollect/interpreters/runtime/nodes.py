@@ -5,6 +5,7 @@ launchers, so they never join machines. They can only divide one, as when nodes 
 
 * Ranks that differ in ``GROUP_RANK``, or else ``NODE_RANK`` or ``SLURM_NODEID``, are on different nodes.
 * Without ``GROUP_RANK``, a machine that has more ranks than ``LOCAL_WORLD_SIZE`` is cut at its multiples.
+  A size of 1 cuts nothing in a group of several machines, because launchers that isolate each GPU export it.
 
 A subgroup cannot count the ranks of a machine. It cuts at the same global ranks as the world would, unless its members
 have evidence that ``LOCAL_WORLD_SIZE`` counts a whole machine whose ranks may not be consecutive.
@@ -34,7 +35,7 @@ _MACHINE_SIZES = (
     "MV2_COMM_WORLD_LOCAL_SIZE",
     "SLURM_STEP_TASKS_PER_NODE",
 )
-_RECORD = struct.Struct("<Qqq?")
+_RECORD = struct.Struct("<Qqq?QB")
 
 
 class Placement(NamedTuple):
@@ -48,6 +49,10 @@ class Placement(NamedTuple):
     """``LOCAL_RANK``, or -1."""
     is_whole_host: bool = False
     """Whether the launcher says that `local_size` counts all ranks of the host."""
+    machine: int = 0
+    """A digest of the machine alone."""
+    name_index: int = 0
+    """Which variable of `_NODE_NAMES` holds the launcher's name for the node."""
 
 
 def identify_machine() -> str:
@@ -60,14 +65,20 @@ def identify_machine() -> str:
 
 def read_placement(environment: Mapping[str, str]) -> Placement:
     """Return the placement of this process, whose launcher has set `environment`."""
-    name = next((environment[each] for each in _NODE_NAMES if each in environment), "")
-    host = int.from_bytes(fingerprint(f"{name} {identify_machine()}")[:8], "little")
+    name_index = next((index for index, each in enumerate(_NODE_NAMES) if each in environment), 0)
+    name, machine = environment.get(_NODE_NAMES[name_index], ""), identify_machine()
+    placement = Placement(_compute_digest(f"{name} {machine}"), machine=_compute_digest(machine), name_index=name_index)
     size, rank = environment.get("LOCAL_WORLD_SIZE", ""), environment.get("LOCAL_RANK", "")
     if "GROUP_RANK" in environment or not size.isdecimal():
-        return Placement(host)
+        return placement
     machine_sizes = [environment.get(each, "").partition("(")[0] for each in _MACHINE_SIZES]  # Slurm writes "8(x2)"
     is_whole_host = "NODE_RANK" in environment or size in machine_sizes
-    return Placement(host, int(size), int(rank) if rank.isdecimal() else -1, is_whole_host)
+    local_rank = int(rank) if rank.isdecimal() else -1
+    return placement._replace(local_size=int(size), local_rank=local_rank, is_whole_host=is_whole_host)
+
+
+def _compute_digest(text: str) -> int:
+    return int.from_bytes(fingerprint(text)[:8], "little")
 
 
 def describe_placement() -> str:
@@ -93,11 +104,20 @@ def group_by_node(placements: Mapping[int, Placement]) -> Nodes:
         by_host[each.host].append(each)
     has_blocks = _may_be_consecutive(placements)
     divided = {host for host, members in by_host.items() if has_blocks or _exceeds_local_size(members)}
+    machine_count = len({each.machine for each in placements.values()})
+    are_isolated = machine_count > 1 and all(each.local_size == 1 for each in placements.values())
+    if are_isolated:
+        divided.clear()
     labels = [
         (each.host, rank // each.local_size if each.local_size and each.host in divided else 0)
         for rank, each in placements.items()
     ]
-    return Nodes(labels, has_siblings=all(b - a > 1 for a, b in itertools.pairwise(sorted(placements))))
+    nodes = Nodes(labels, has_siblings=all(b - a > 1 for a, b in itertools.pairwise(sorted(placements))))
+    nodes.has_isolated_ranks = are_isolated
+    if 1 < machine_count < len(nodes.ranks):
+        name_index = max(each.name_index for each in placements.values())
+        nodes.divided_by = _NODE_NAMES[name_index] if len(by_host) > machine_count else "LOCAL_WORLD_SIZE"
+    return nodes
 
 
 def _may_be_consecutive(placements: Mapping[int, Placement]) -> bool:

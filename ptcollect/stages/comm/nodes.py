@@ -39,6 +39,11 @@ class Nodes:
     (((0, 1, 4), (2, 3)), (0, 1, 4), (1, 3), (4,))
     """
 
+    divided_by = ""
+    """The environment variable that divides a machine into several nodes, in a group of several machines."""
+    has_isolated_ranks = False
+    """Whether the nodes are whole machines although the launcher has told each rank that it is alone on its own."""
+
     def __init__(self, labels: Iterable[Hashable], *, has_siblings: bool = False) -> None:
         by_label: dict[Hashable, list[int]] = {}
         for rank, label in enumerate(labels):

@@ -2,9 +2,12 @@
 
 import itertools
 import os
+from dataclasses import astuple
+from types import SimpleNamespace
 
 import pytest
 
+from ptcollect.commands.diagnostics.agreement import check_nodes
 from ptcollect.interpreters.runtime.nodes import group_by_node, read_placement
 from tests.support.nodes import launch_as
 
@@ -92,3 +95,24 @@ def test_machines_with_one_host_name_differ_by_their_boot_ids(monkeypatch):
             patch.setattr("pathlib.Path.read_text", lambda _, text=boot_id: text)
             placements[rank] = read_placement({"GROUP_RANK": "0"})
     assert group_by_node(placements).ranks == ((0, 1), (2,))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "read_variables", "count", "variable"),
+    [
+        ("aabb", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 1, "LOCAL_RANK": 0}, 2, ""),
+        ("abaa", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 1, "SLURM_NODEID": 0}, 2, ""),
+        ("aaaa", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 1, "LOCAL_RANK": 0}, 4, ""),
+        ("aabb", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 2, "GROUP_RANK": rank // 2}, 2, ""),
+        ("aabb", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 1, "GROUP_RANK": rank}, 4, "GROUP_RANK"),
+        ("aabb", lambda hosts, rank: {"SLURM_NODEID": rank}, 4, "SLURM_NODEID"),
+        ("aaaabbbb", lambda hosts, rank: {"LOCAL_WORLD_SIZE": 2, "NODE_RANK": rank // 4}, 4, "LOCAL_WORLD_SIZE"),
+    ],
+)
+def test_doctor_names_the_variable_that_divides_one_of_several_hosts(hosts, read_variables, count, variable):
+    placements = enumerate(place_ranks(hosts, read_variables))
+    (finding,) = check_nodes([SimpleNamespace(rank=rank, placement=each, launcher="Ray") for rank, each in placements])
+    _, status, text, *_ = astuple(finding)
+    assert text.startswith(f"{count} under Ray")
+    assert status == ("warning" if variable else "ok")
+    assert (f"{variable} divides a host" in text) == bool(variable)

@@ -152,6 +152,13 @@ def debug_a_job_for_several_nodes_on_one(rank, n):
     assert_close(train(ddp, build_sgd(ddp)), train_alone())
 
 
+def keep_a_replica_for_each_isolated_rank(rank, n):
+    model = build_model()
+    with launch_as({"LOCAL_WORLD_SIZE": "1"}, "aab"[rank]):
+        pc.attach(MEAN, model, group="nodes")
+    assert_close(train(model, build_sgd(model)), train_alone())
+
+
 def register_a_sparse_hook_with_its_module(rank, n):
     ddp = DistributedDataParallel(build_model())
     ddp.register_comm_hook(None, pc.as_ddp_hook("topk", ddp))
