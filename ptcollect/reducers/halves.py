@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import divide
@@ -96,6 +95,7 @@ class _Half(Pipeline):
     same_peers = "on_one_node"
     result = "other"
     engine_hints = EngineHints(takes_scaled=True, takes_large_buckets=True)
+    _only_copies = False
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
         return {context.axis(self.axis, self.name): paths}
@@ -105,10 +105,11 @@ class _Half(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         context.call.halved.symmetric_difference_update(tree)
-        return await reduce_buckets(tree, context, self.axis, self.name, self._run_bucket), state
+        out = await reduce_buckets(tree, context, self.axis, self.name, self._run_bucket, copies=self._only_copies)
+        return out, state
 
     async def _run_bucket(self, bucket: Bucket) -> Leaves:
-        matrices = {path: _make_matrix(leaf, donated=bucket.donated) for path, leaf in bucket.leaves.items()}
+        matrices = {path: _make_matrix(leaf, bucket) for path, leaf in bucket.leaves.items()}
         await run_by_columns(matrices, bucket.comm, self._overwrite)
         if bucket.context.nonfinite is not None:
             bucket.context.nonfinite.look_at_leaves(matrices)
@@ -119,10 +120,10 @@ class _Half(Pipeline):
         raise NotImplementedError(f"{type(self).__qualname__}._overwrite")
 
 
-def _make_matrix(leaf: Tensor, *, donated: bool) -> Tensor:
+def _make_matrix(leaf: Tensor, bucket: Bucket) -> Tensor:
     """Return the rows of `leaf` as a real, contiguous matrix that may be overwritten."""
     flat = flat_values([leaf]).resolve_neg()
-    flat = flat.to(flat.dtype if has_fractions(leaf) else torch.int64, copy=not donated)
+    flat = flat.to(flat.dtype if has_fractions(leaf) else bucket.comm.dtype, copy=not bucket.donated)
     return flat.contiguous().view(len(leaf) if leaf.ndim else 1, -1)
 
 
@@ -155,7 +156,7 @@ class GatherRows(_Half):
     """The pipeline that `gather_shards` returns."""
 
     name = "gather_shards"
-    consensus = True
+    consensus = _only_copies = True
 
     axis: str | None = None
 
