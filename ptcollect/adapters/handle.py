@@ -40,13 +40,17 @@ class Handle:
     """The number of steps that this handle has synchronized."""
     twins = 1
     """How many groups hold the same state, because DDP averages their gradients."""
-    _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: RunOptions) -> None:
         Options.read(options | {"weight": None}, reads_scale=False)  # callable options may work only during training
         self.pipeline = pipeline
         self._meter = Meter()
         self._options = options.copy()
+
+    @property
+    def _like(self) -> Leaves:
+        """The tree for ``pipeline.init``. It is not stored, because views would outlive ``model.cpu()``."""
+        raise NotImplementedError(f"{type(self).__qualname__}._like")
 
     @property
     def peers(self) -> frozenset[int]:

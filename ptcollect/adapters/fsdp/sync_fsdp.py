@@ -81,7 +81,7 @@ def sync_fsdp(
             a warning, if it has weights of several dtypes, integer weights, 4-bit layers of bitsandbytes, or a tensor
             subclass with its own all-gather. Do not use it if other code packs codes into floating-point parameters.
             It is not for preference or RL training, whose reference model and sampler would keep exact weights, except
-            for LoRA with the adapter disabled as the reference.
+            for LoRA with the adapter disabled as the reference, in DPO or without a separate sampler.
         check: see `RunOptions`.
         loss_scale: the `torch.amp.GradScaler`, if the loss is scaled; see `RunOptions`.
 

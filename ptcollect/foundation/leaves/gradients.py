@@ -24,6 +24,11 @@ def gradient_template(param: Tensor) -> Tensor:
     return data if dtype == data.dtype else data.new_zeros((), dtype=dtype).expand(data.shape)
 
 
+def make_hollow(param: Tensor, device: torch.device | str) -> Tensor:
+    """Return zeros like `param` in the memory of one element. Unlike a view, they do not keep its storage alive."""
+    return wrap_like_dtensor(torch.zeros((), dtype=param.dtype, device=device).expand(local(param).shape), param)
+
+
 def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle | None:
     """Call `hook` after each accumulation into ``param.grad``, even if `param` is frozen now.
 
