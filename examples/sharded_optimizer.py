@@ -1,7 +1,7 @@
 """A sharded AdamW and Muon that averages the gradients itself, and compresses everything that it sends.
 
 Copy `ShardedOptimizer` into your program, and use it in a custom loop, on a model without DDP. Each rank keeps the
-optimizer state of only its shard: some rows of each parameter for AdamW, and whole matrices for Muon.
+optimizer state of only its shard: a slice of each flat parameter for AdamW, and whole matrices for Muon.
 
 Usage:
 
@@ -24,16 +24,25 @@ from torch import Tensor, nn
 import ptcollect as pc
 
 GATHERS_PER_STEP = 8  # each overlaps with the following updates, and costs a round trip
+ADAMW_STATE = {"step", "residual", "exp_avg", "exp_avg_sq", "max_exp_avg_sq"}
+MUON_STATE = {"step", "residual", "momentum_buffer"}
+LR_FACTORS: dict[str, Callable[[int, int], float]] = {  # by Muon's adjust_lr_fn
+    "original": lambda rows, columns: max(1, rows / columns) ** 0.5,
+    "match_rms_adamw": lambda rows, columns: 0.2 * max(rows, columns) ** 0.5,
+    "spectral_unclamped": lambda rows, columns: (rows / columns) ** 0.5,
+}
 
 
 def update_adamw(weights: Tensor, grad: Tensor, state: dict[str, Any], options: dict[str, Any]) -> None:
-    """Take one step of AdamW on some rows of a parameter, in place."""
+    """Take one step of AdamW on a slice of a parameter, in place."""
     beta1, beta2 = options["betas"]
     if "exp_avg" not in state:
         state.update(exp_avg=torch.zeros_like(weights), exp_avg_sq=torch.zeros_like(weights))
     state["exp_avg"].lerp_(grad, 1 - beta1)
-    state["exp_avg_sq"].mul_(beta2).addcmul_(grad, grad, value=1 - beta2)
-    denominator = state["exp_avg_sq"].div(1 - beta2 ** state["step"]).sqrt_().add_(options["eps"])
+    squares = state["exp_avg_sq"].mul_(beta2).addcmul_(grad, grad, value=1 - beta2)
+    if options.get("amsgrad"):
+        squares = state["max_exp_avg_sq"] = squares.maximum(state.get("max_exp_avg_sq", squares))
+    denominator = squares.div(1 - beta2 ** state["step"]).sqrt_().add_(options["eps"])
     weights.mul_(1 - options["lr"] * options["weight_decay"])
     weights.addcdiv_(state["exp_avg"], denominator, value=-options["lr"] / (1 - beta1 ** state["step"]))
 
@@ -42,39 +51,47 @@ def update_muon(weights: Tensor, grad: Tensor, state: dict[str, Any], options: d
     """Take one step of Muon on a stack of whole matrices, in place. The options are those of `torch.optim.Muon`."""
     if "momentum_buffer" not in state:
         state["momentum_buffer"] = torch.zeros_like(weights)
-    state["momentum_buffer"].lerp_(grad, 1 - options["momentum"])
-    update = orthogonalize(grad.lerp(state["momentum_buffer"], options["momentum"]))
-    _, rows, columns = weights.shape
+    average = state["momentum_buffer"].lerp_(grad, 1 - options["momentum"])
+    direction = grad.lerp(average, options["momentum"]) if options.get("nesterov", True) else average
+    lr_factor = LR_FACTORS[options.get("adjust_lr_fn") or "original"](*weights.shape[1:])
     weights.mul_(1 - options["lr"] * options["weight_decay"])
-    weights.sub_(update, alpha=options["lr"] * max(1, rows / columns) ** 0.5)
+    weights.sub_(orthogonalize(direction, options), alpha=options["lr"] * lr_factor)
 
 
-def orthogonalize(matrices: Tensor) -> Tensor:
+def orthogonalize(matrices: Tensor, options: dict[str, Any]) -> Tensor:
     """Move the singular values of each matrix close to 1, with the Newton-Schulz iteration of Jordan et al. 2024."""
     is_tall = matrices.shape[1] > matrices.shape[2]
     x = matrices.mT if is_tall else matrices
-    x = x / x.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)
+    x = x / x.norm(dim=(1, 2), keepdim=True).clamp(min=options["eps"])
     x = x.bfloat16() if x.is_cuda else x  # most CPUs multiply float32 faster
-    for _ in range(5):
+    a, b, c = options.get("ns_coefficients", (3.4445, -4.775, 2.0315))
+    for _ in range(options.get("ns_steps", 5)):
         gram = x @ x.mT
-        x = 3.4445 * x + (-4.775 * gram + 2.0315 * gram @ gram) @ x
+        x = a * x + (b * gram + c * gram @ gram) @ x
     return x.mT if is_tall else x
 
 
 @dataclass
 class Unit:
-    """One tensor whose rows are divided among the ranks: a parameter for AdamW, or a stack of matrices for Muon."""
+    """One tensor that is divided among the ranks: a flat parameter for AdamW, or a stack of matrices for Muon."""
 
     params: list[Tensor]
     options: dict[str, Any]
 
     def join(self, tensors: list[Tensor]) -> Tensor:
         """Return the unit's tensor, given one tensor for each parameter."""
-        return torch.stack(tensors) if self.options["muon"] else tensors[0]
+        return torch.stack(tensors) if self.options["muon"] else tensors[0].flatten()
 
     def split(self, whole: Tensor) -> list[Tensor]:
         """Undo `join`."""
         return list(whole) if self.options["muon"] else [whole.view_as(self.params[0])]
+
+    def cut_shard(self, tensors: list[Tensor]) -> Tensor:
+        """Return this rank's shard of `join(tensors)`, without reading the matrices of other ranks."""
+        if not self.options["muon"]:
+            return pc.own_shard(self.join(tensors))
+        rank = dist.get_rank() if dist.is_initialized() else 0
+        return tensors[rank][None] if rank < len(tensors) else tensors[0].new_empty(0, *tensors[0].shape)
 
     def take_grad(self) -> Tensor:
         """Return the unit's gradient, and remove it from the parameters so that its memory can be reused."""
@@ -85,11 +102,11 @@ class Unit:
 
 
 class ShardedOptimizer(torch.optim.Optimizer):
-    """AdamW, and Muon for the parameter groups that have ``"muon": True``, with the state sharded over the ranks.
+    """AdamW, and Muon for the groups that set ``"muon"`` or ``"use_muon"``, with the state sharded over the ranks.
 
     The weights may be float32 or bfloat16. Each rank updates a float32 copy of its shard. Between steps it stores only
     the residual, the copy minus the weights, so the loop may clamp or load weights, if it does so on all ranks.
-    All ranks must call the constructor, `step` and `state_dict`.
+    All ranks must call the constructor, `add_param_group`, `step` and `state_dict`.
 
     Only `step` averages the gradients, so accumulation sends nothing, and `max_norm` must replace `clip_grad_norm_`.
     A trained parameter without a gradient counts as having zeros.
@@ -98,7 +115,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
     backward and `step`, as a GAN's may, if they have a gradient on all ranks.
 
     Args:
-        params: parameters or parameter groups. As under DDP, all ranks start from rank 0's values.
+        params: parameters, or groups with the options of torch's AdamW or Muon. All ranks start from rank 0's values.
         lr: the learning rate.
         betas: AdamW's decay rates.
         eps: the term that AdamW adds to its denominator.
@@ -123,6 +140,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         codec: pc.Codec | str | None = "sqrt8",
     ) -> None:
         defaults = {"lr": lr, "betas": betas, "eps": eps, "momentum": momentum, "weight_decay": weight_decay}
+        self.units: list[Unit] = []
         super().__init__(params, defaults | {"muon": False})
         buckets = pc.bucketize(device_cap="64MiB")  # on GPUs, the cap bounds the working memory
         wire = buckets if codec is None else pc.chain(buckets, pc.compress(codec))
@@ -130,8 +148,23 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self.max_norm = max_norm
         self.grad_norm: Tensor | None = None
         """The norm of the last averaged gradient before clipping. If it is not finite, that step was skipped."""
-        self.units = self._make_units()
-        pc.sync_params(pc.chain(pc.bucketize(), pc.broadcast()), self._list_params(), donate=True)
+
+    def __getstate__(self) -> dict[str, Any]:
+        names = ("units", "scatter", "gather", "max_norm", "grad_norm")
+        return super().__getstate__() | {name: getattr(self, name) for name in names}
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a group, and give its parameters the values of rank 0."""
+        if param_group.get("muon") or param_group.get("use_muon"):
+            param_group.update(muon=True, eps=param_group.get("eps", 1e-7))
+        super().add_param_group(param_group)
+        self.units += make_units(self.param_groups.pop())  # a rejected group must not stay
+        self.param_groups.append(param_group)
+        if dist.is_initialized():
+            for param in param_group["params"]:
+                weights = param.detach().contiguous()
+                dist.broadcast(weights, src=0)
+                param.detach().copy_(weights)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -175,7 +208,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         residual = state.pop("residual") if "residual" in state else torch.zeros_like(grad)
         master = state["master"] = residual.add_(own_weights)
         update = update_muon if unit.options["muon"] else update_adamw
-        update(master, grad, state, unit.options)
+        update(master, grad.neg_() if unit.options.get("maximize") else grad, state, unit.options)
         change = torch.sub(master, own_weights, out=grad)  # reuses the gradient's memory
         return pc.pad_shard(change.to(weights.dtype), like=weights)
 
@@ -184,52 +217,49 @@ class ShardedOptimizer(torch.optim.Optimizer):
         for param, param_change in zip(unit.params, unit.split(change), strict=True):
             param.add_(param_change)
         state = self.state[unit.params[0]]
-        state["residual"] = state.pop("master").sub_(pc.own_shard(unit.join(unit.params)))
+        state["residual"] = state.pop("master").sub_(unit.cut_shard(unit.params))
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the whole state of every parameter, on the CPU. It loads on any number of ranks."""
+    def state_dict(self, *, rank0_only: bool = False) -> dict[str, Any]:
+        """Return the whole state on the CPU, for any number of ranks. With `rank0_only`, other ranks get ``{}``."""
+        rank = dist.get_rank() if dist.is_initialized() else 0
+        keeps_state = rank == 0 or not rank0_only
         indices = {param: index for index, param in enumerate(self._list_params())}
         saved: defaultdict[int, dict[str, Any]] = defaultdict(dict)
         for unit in self.units:
             for key, value in self.state.get(unit.params[0], {}).items():
                 values = [value] * len(unit.params)
                 if isinstance(value, Tensor):
-                    values = unit.split(pc.all_gather(value, tiled=True).cpu())
+                    whole = pc.gather_shards()(pc.pad_shard(value, like=unit.join(unit.params)), donate=True)
+                    values = unit.split(whole.cpu()) if keeps_state else values
                 for param, param_value in zip(unit.params, values, strict=True):
                     saved[indices[param]][key] = param_value
-        return super().state_dict() | {"state": dict(saved)}
+        return super().state_dict() | {"state": dict(saved)} if keeps_state else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load this rank's shard of a result of `state_dict`, or of that of torch's AdamW."""
-        groups = [self.defaults | options for options in state_dict["param_groups"]]
+        """Copy this rank's shard of a result of `state_dict`, or of that of torch's AdamW or Muon."""
+        sizes = [len(options["params"]) for options in self.param_groups]
+        if sizes != [len(options["params"]) for options in state_dict.get("param_groups", [])]:
+            raise ValueError(f"expected a checkpoint with parameter groups of the sizes {sizes}")
+        groups, states = [], {}
+        for own, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
+            options = own | saved | {"muon": own["muon"] or saved.get("muon", False)}
+            make_units(options | {"params": own["params"]})  # raises before anything has changed
+            groups.append(options)
+            for param, key in zip(own["params"], saved["params"], strict=True):
+                states[param] = state_dict["state"].get(key, {})
+                check_state(states[param], param, options)
         super().load_state_dict({"param_groups": groups, "state": {}})  # it would cast the state to bfloat16
-        self.units = self._make_units()  # the parameter groups are new objects
-        keys = dict(zip(self._list_params(), [key for options in groups for key in options["params"]], strict=True))
+        self.units = [unit for options in self.param_groups for unit in make_units(options)]  # the groups are new
         for unit in self.units:
-            saved = [state_dict["state"].get(keys[param], {}) for param in unit.params]
+            saved = [states[param] for param in unit.params]
             state = self.state[unit.params[0]]
             for name, value in max(saved, key=len).items():  # a matrix that was frozen has no entries
                 if name == "step":
                     state[name] = int(value)
                 else:
-                    whole = unit.join([entries.get(name, torch.zeros_like(value)) for entries in saved])
-                    state[name] = pc.own_shard(whole).to(unit.params[0].device, torch.float32, copy=True)
-
-    def _make_units(self) -> list[Unit]:
-        """Return the units of the trained parameters. A stack has at most one matrix for each rank."""
-        ranks = dist.get_world_size() if dist.is_initialized() else 1
-        units = []
-        for options in self.param_groups:
-            params_by_kind = defaultdict(list)
-            for param in options["params"]:
-                if param.requires_grad and options["muon"] and param.ndim != 2:
-                    raise ValueError(f"Muon expects matrices, got the shape {tuple(param.shape)}; use AdamW for it")
-                if param.requires_grad:
-                    params_by_kind[param.shape, param.dtype].append(param)
-            size = ranks if options["muon"] else 1
-            for params in params_by_kind.values():
-                units += [Unit(params[start : start + size], options) for start in range(0, len(params), size)]
-        return units
+                    zeros = value.new_zeros(()).expand_as(value)
+                    shard = unit.cut_shard([entries.get(name, zeros) for entries in saved])
+                    state[name] = shard.to(unit.params[0].device, torch.float32, copy=True)
 
     def _check_trained_params(self) -> None:
         params, expected = self._list_params(), {param for unit in self.units for param in unit.params}
@@ -244,10 +274,42 @@ class ShardedOptimizer(torch.optim.Optimizer):
         return [param for options in self.param_groups for param in options["params"]]
 
 
+def make_units(options: dict[str, Any]) -> list[Unit]:
+    """Check a group, and return the units of its trained parameters. A stack has at most one matrix for each rank."""
+    if options.get("differentiable"):
+        raise ValueError("differentiable=True is not supported; remove it from the group")
+    if options["weight_decay"] and not options.get("decoupled_weight_decay", True):
+        raise ValueError("decoupled_weight_decay=False is not supported; remove it to get AdamW's decay")
+    if options.get("adjust_lr_fn") not in (None, *LR_FACTORS):
+        raise ValueError(f"expected an adjust_lr_fn in {list(LR_FACTORS)}, got {options['adjust_lr_fn']!r}")
+    kinds = defaultdict(list)
+    for param in filter(lambda param: param.requires_grad, options["params"]):
+        if options["muon"] and param.ndim != 2:
+            raise ValueError(f"Muon expects matrices, got the shape {tuple(param.shape)}; use AdamW for it")
+        if param.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+            raise TypeError(f"the updates are computed in float32, but a parameter is {param.dtype}; convert it")
+        kinds[param.shape, param.dtype].append(param)
+    ranks = dist.get_world_size() if dist.is_initialized() else 1
+    size = ranks if options["muon"] else 1
+    return [Unit(params[i : i + size], options) for params in kinds.values() for i in range(0, len(params), size)]
+
+
+def check_state(state: dict[str, Any], param: Tensor, options: dict[str, Any]) -> None:
+    """Raise if the saved state of a parameter belongs to another algorithm or shape."""
+    for name, value in state.items():
+        if name not in (MUON_STATE if options["muon"] else ADAMW_STATE):
+            raise ValueError(f"the checkpoint has {name} of another algorithm for a group with muon={options['muon']}")
+        if name != "step" and value.shape != param.shape:
+            raise ValueError(f"expected {name} of the shape {tuple(param.shape)}, got {tuple(value.shape)}")
+
+
 def compute_global_norm(shards: Iterable[Tensor]) -> Tensor:
     """Return the norm of the shards of all ranks. NaN or Inf in any of them makes it non-finite on all ranks."""
     norms = torch.stack([torch.linalg.vector_norm(shard, dtype=torch.float32) for shard in shards])
-    return pc.all_reduce("sum")(norms.square().sum()).sqrt()
+    total = norms.square().sum()
+    if dist.is_initialized():
+        dist.all_reduce(total)  # pc.all_reduce would create one more NCCL communicator
+    return total.sqrt()
 
 
 def divide_units(units: list[Unit], count: int) -> list[list[Unit]]:

@@ -32,7 +32,7 @@ class TorchPair(ShardedOptimizer):
         for unit in self.units:
             whole, work = gathers.popleft()
             work.wait()
-            rows = len(unit.params) if unit.options["muon"] else len(unit.params[0])
+            rows = len(unit.params) if unit.options["muon"] else unit.params[0].numel()
             for param, weights in zip(unit.params, unit.split(whole[:rows]), strict=True):
                 param.copy_(weights)
 

@@ -10,12 +10,15 @@ from torch.nn.utils import parameters_to_vector
 import ptcollect as pc
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
+from tests.cuda.standins.counters import read_counters
 from tests.examples.test_sharded_optimizer import build_optimizer, draw, take_steps, train_reference
 
 STEPS = 3
 
 
 def train(rank, n, codec, dtype):
+    torch.distributed.barrier(device_ids=[rank])
+    communicators = read_counters()["nccl communicators alive"]
     params = [nn.Parameter(x.cuda()) for x in draw(0, dtype)]
     optimizer = build_optimizer(params, codec)
     take_steps(optimizer, params, range(STEPS - 1))
@@ -24,6 +27,7 @@ def train(rank, n, codec, dtype):
     with findings.capture("host wait") as waits:
         optimizer.step()
     residuals = [state["residual"] for state in optimizer.state_dict()["state"].values()]
+    assert read_counters()["nccl communicators alive"] <= communicators + 2  # within and between the nodes
     weights = parameters_to_vector(params).cpu()
     return len(waits), weights.tolist(), (weights + parameters_to_vector(residuals)).tolist()
 

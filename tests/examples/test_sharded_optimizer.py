@@ -1,16 +1,24 @@
-"""The optimizer of examples/sharded_optimizer.py, against torch's AdamW and a plain Muon in float64 on one process."""
+"""The optimizer of examples/sharded_optimizer.py, against torch's optimizers and a float64 Muon, and its guide."""
 
+import copy
 import io
+import random
 import sys
+from functools import partial, partialmethod
+from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
+from optree import tree_leaves
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
 from torch.nn.utils import parameters_to_vector
+from torch.optim import lr_scheduler
+from torch.utils._python_dispatch import TorchDispatchMode
 
+import ptcollect as pc
 from examples import sharded_optimizer
 from examples.sharded_optimizer import ShardedOptimizer
 from tests.support import ranks
@@ -156,7 +164,7 @@ def test_the_recipe_accumulates_leaves_frozen_layers_alone_and_follows_a_schedul
     with mock.patch.dict(sys.modules, sharded_optimizer=sharded_optimizer):
         exec(read_blocks(DOCS / "sharded.md", "py")[0].text, names)
     optimizers = names["optimizer"], torch.optim.AdamW(reference.parameters(), 1e-3)
-    schedulers = [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5) for optimizer in optimizers]
+    schedulers = [lr_scheduler.ExponentialLR(optimizer, 0.5) for optimizer in optimizers]
     for batches in torch.randn(3, 2, n, 4, 8) + 1:
         for batch in batches:
             names["model"](batch[rank]).square().mean().backward()
@@ -258,3 +266,211 @@ def test_an_optimizer_of_a_frozen_network_does_nothing_and_raises_for_gradients(
     with pytest.raises(RuntimeError, match="all parameters were frozen when the optimizer was created"):
         optimizer.step()
     assert param.tolist() == [1.0, 1.0, 1.0]
+
+
+ADAMW_OPTIONS = {
+    "betas": [(0.5, 0.3), (0.8, 0.6)],
+    "eps": [1e-3, 0.5],
+    "amsgrad": [True, True, False],
+    "maximize": [True, False],
+    "foreach": [True, False],
+}
+MUON_OPTIONS = {
+    "momentum": [0.5, 0.8],
+    "nesterov": [True, False],
+    "ns_steps": [1, 3],
+    "ns_coefficients": [(2.0, -1.5, 0.5)],
+    "eps": [1e-5, 30.0],
+    "adjust_lr_fn": [None, "original", "match_rms_adamw"] + ["spectral_unclamped"] * (torch.__version__ >= "2.16"),
+}
+SCHEDULERS = [
+    partial(lr_scheduler.ExponentialLR, gamma=0.8),
+    partial(lr_scheduler.CosineAnnealingLR, T_max=8),
+    partial(lr_scheduler.OneCycleLR, max_lr=0.05, total_steps=10, cycle_momentum=False),
+]
+
+
+def compare_random_program(rank, n, seed, is_muon):
+    rng = random.Random(seed)
+    torch.manual_seed(seed)
+    choices = MUON_OPTIONS if is_muon else ADAMW_OPTIONS
+    options = {name: rng.choice(values) for name, values in choices.items() if rng.random() < 0.7}
+    options |= {"lr": rng.choice([0.01, 0.05]), "weight_decay": rng.choice([0, 0.3]), "unknown": "is legal"}
+    marker = {rng.choice(["muon", "use_muon"]): is_muon}
+    starts = [torch.randn(shape) for shape in ([(6, 24)] * 4 + [(20, 5)] if is_muon else ADAMW_SHAPES)]
+    if not is_muon:
+        starts.append(torch.randn(2, 3, 2, 2).to(memory_format=torch.channels_last))
+    params, twins = ([nn.Parameter(start + offset) for start in starts] for offset in (rank, 0))
+    optimizer = ShardedOptimizer([{"params": params} | marker | options], codec=None)
+    reference = (torch.optim.Muon if is_muon else torch.optim.AdamW)([{"params": twins} | options])
+    cycle_betas = partial(lr_scheduler.CyclicLR, base_lr=0.01, max_lr=0.05, step_size_up=2, cycle_momentum=not is_muon)
+    schedule = rng.choice([*SCHEDULERS, cycle_betas])
+    scheduler, reference_scheduler = schedule(optimizer), schedule(reference)
+    for _ in range(5):
+        for param, twin in zip(params, twins, strict=True):
+            grads = torch.randn(n, *param.shape)
+            param.grad, twin.grad = torch.empty_like(param).copy_(grads[rank]), grads.mean(0)
+        for each in (optimizer, reference, scheduler, reference_scheduler):
+            each.step()
+        if source := rng.choice([None, None, optimizer, reference]):
+            checkpoint, progress = source.state_dict(), scheduler.state_dict()
+            optimizer = ShardedOptimizer([{"params": params} | marker], codec=None)
+            scheduler = schedule(optimizer)
+            scheduler.load_state_dict(progress)
+            optimizer.load_state_dict(checkpoint)
+    tolerance = 0.04 if is_muon else 1e-4  # torch's Muon iterates in bfloat16
+    for param, twin, start in zip(params, twins, starts, strict=True):
+        assert (param - twin).norm() < tolerance * (twin - start).norm() + 1e-6, (seed, options)
+
+
+@on_ranks(3)
+def test_random_options_schedulers_and_checkpoints_match_torch(rank, n):
+    for seed in range(12):
+        compare_random_program(rank, n, seed, is_muon=False)
+        if hasattr(torch.optim, "Muon"):
+            compare_random_program(rank, n, seed, is_muon=True)
+
+
+def build_trained(kind=ShardedOptimizer, shape=(2, 3), **options):
+    param = nn.Parameter(torch.ones(shape))
+    optimizer = kind([{"params": [param], **options}])
+    param.grad = torch.randn(shape)
+    optimizer.step()
+    return optimizer
+
+
+def check_rejected(optimizer, method, argument, message):
+    before = copy.deepcopy(optimizer.state_dict())
+    with pytest.raises((TypeError, ValueError), match=message):
+        getattr(optimizer, method)(argument)
+    assert optimizer.state_dict()["param_groups"] == before["param_groups"]
+    torch.testing.assert_close(optimizer.state_dict()["state"], before["state"], rtol=0, atol=0)
+    optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("differentiable", True), ("decoupled_weight_decay", False), ("adjust_lr_fn", "other")]
+)
+def test_an_unsupported_option_raises_and_changes_nothing(name, value):
+    with pytest.raises(ValueError, match=name):
+        build_trained(**{name: value})
+    check_rejected(build_trained(), "add_param_group", {"params": nn.Parameter(torch.ones(2)), name: value}, name)
+    checkpoint = build_trained().state_dict()
+    checkpoint["param_groups"][0][name] = value
+    check_rejected(build_trained(), "load_state_dict", checkpoint, name)
+
+
+def test_a_checkpoint_of_another_algorithm_or_model_raises_and_changes_nothing():
+    for is_muon, checkpoint, message in (
+        (True, build_trained(torch.optim.AdamW).state_dict(), "exp_avg of another algorithm"),
+        (True, build_trained().state_dict(), "exp_avg of another algorithm"),
+        (False, build_trained(torch.optim.SGD, momentum=0.9).state_dict(), "momentum_buffer of another algorithm"),
+        (False, build_trained(shape=(3, 2)).state_dict(), r"shape \(2, 3\), got \(3, 2\)"),
+        (False, {}, r"groups of the sizes \[1\]"),
+    ):
+        check_rejected(build_trained(muon=is_muon), "load_state_dict", checkpoint, message)
+    build_trained().load_state_dict(build_trained(torch.optim.Adam).state_dict())  # without decay, it equals AdamW
+
+
+def test_float64_weights_are_rejected():
+    check_rejected(build_trained(), "add_param_group", {"params": nn.Parameter(torch.ones(2).double())}, "float64")
+
+
+@on_ranks(2)
+def test_an_added_group_and_a_deep_copy_train(rank, n):
+    params = [nn.Parameter(x) for x in draw(rank)]
+    optimizer = ShardedOptimizer(params[: len(ADAMW_SHAPES)], LR, max_norm=MAX_NORM, codec=None)
+    optimizer.add_param_group({"params": iter(params[len(ADAMW_SHAPES) :]), "use_muon": True})
+    take_steps(optimizer, params, range(2))
+    for each, weights in (copy.deepcopy((optimizer, params)), (optimizer, params)):
+        take_steps(each, weights, range(2, 4))
+        torch.testing.assert_close(parameters_to_vector(weights), train_reference([n] * 4).float(), rtol=0, atol=2e-6)
+
+
+@on_ranks(2)
+def test_a_checkpoint_of_the_example_that_sharded_by_rows_resumes(rank, n):
+    # Written by save_after_two_steps(codec=None, dtype=torch.float32) on three ranks, at commit cdd8fe7.
+    checkpoint = (Path(__file__).parent / "fixtures" / "sharded_by_rows.pt").read_bytes()
+    assert resume(rank, n, checkpoint, None) == pytest.approx(train_reference([3, 3, 2, 2]).tolist(), abs=2e-6)
+    current, _ = save_after_two_steps(rank, n, None, torch.float32)
+    old, new = (torch.load(io.BytesIO(file), weights_only=True)["optimizer"] for file in (checkpoint, current))
+    for old_group, new_group in zip(old["param_groups"], new["param_groups"], strict=True):
+        assert old_group.keys() == new_group.keys()  # torch.distributed.checkpoint raises for a missing key
+
+
+def save_once_and_map(rank, n, path):
+    params = [nn.Parameter(x) for x in draw(0)]
+    optimizer = build_optimizer(params, "sqrt8")
+    take_steps(optimizer, params, range(1))
+    expected = optimizer.state_dict()["state"]
+    copy_to_host = mock.Mock(side_effect=torch.Tensor.cpu)
+    with mock.patch.object(torch.Tensor, "cpu", partialmethod(copy_to_host)):
+        checkpoint = optimizer.state_dict(rank0_only=True)
+    assert bool(checkpoint) == copy_to_host.called == (rank == 0)
+    if rank == 0:
+        torch.save(checkpoint, path)
+    dist.barrier()
+    optimizer, checkpoint = build_optimizer(params, "sqrt8"), torch.load(path, mmap=True, weights_only=True)
+    with CountAllocations() as allocations:
+        optimizer.load_state_dict(checkpoint)
+    torch.testing.assert_close(optimizer.state_dict()["state"], expected, rtol=0, atol=0)
+    return allocations.elements / sum(x.numel() for x in tree_leaves(expected) if torch.is_tensor(x))
+
+
+class CountAllocations(TorchDispatchMode):
+    elements = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **kwargs or {})
+        if torch.is_tensor(result) and not func.is_view:
+            self.elements += result.numel()
+        return result
+
+
+def test_only_rank_0_keeps_a_large_checkpoint_and_loading_copies_only_shards(tmp_path):
+    assert 1 <= sum(ranks.run(3, save_once_and_map, {"path": str(tmp_path / "optimizer.pt")})) < 1.1
+
+
+@on_ranks(3)
+def test_adamw_does_not_pad_a_parameter_with_few_rows(rank, n):
+    totals = [pc.metrics(totals=True).get("bytes", 0)]
+    for shape in ((1, 3072), (3072,)):
+        build_trained(shape=shape)
+        totals.append(pc.metrics(totals=True)["bytes"])
+    assert totals[1] - totals[0] == totals[2] - totals[1] > 0
+
+
+def follow_guide(until=None):
+    code, names = "\n".join(block.text for block in read_blocks(DOCS / "sharded.md", "python")), {}
+    torch.manual_seed(dist.get_rank())
+    with mock.patch.object(dist, "init_process_group"):
+        exec(code[: code.index(until)] if until else code, names)
+    return names
+
+
+@on_ranks(2)
+def test_an_edit_of_the_guides_master_reaches_all_ranks(rank, n):
+    names = follow_guide(until="def compute_loss")
+    names["master"]["weight"].zero_()
+    params, _ = names["step"](names["params"], names["master"], names["params"], lr=0)
+    assert params["weight"].abs().max() < 0.01
+
+
+@on_ranks(2)
+def test_the_guides_step_in_place_works_with_a_scaler(rank, n):
+    names, scaler = follow_guide(), torch.amp.GradScaler("cpu", init_scale=1024.0)
+    params, master, state = names["params"], names["master"], names["state"]
+    torch.testing.assert_close(pc.own_shard(params), master, rtol=0, atol=1e-4)
+    for overflows in (False, True, False):
+        grads = {name: scaler.scale(torch.full_like(param, 0.01 * (rank + 1))) for name, param in params.items()}
+        if overflows and rank == 1:
+            grads["bias"][0] = torch.inf
+        before = master["weight"].clone()
+        means, state = names["guarded"].update(grads, state, loss_scale=scaler)
+        for name, mean in pc.own_shard(means).items():
+            master[name].grad = mean
+        scaler.step(names["optimizer"])
+        scaler.update()
+        assert torch.equal(master["weight"], before) == overflows
+    assert master["weight"].grad.mean().item() == pytest.approx(0.015, rel=0.02)
+    assert scaler.get_scale() == 512
