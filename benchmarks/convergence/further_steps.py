@@ -3,7 +3,7 @@
 A small Llama is trained from scratch on the words of Python's standard library, on 4 simulated ranks. The runs of one
 seed have the same initial weights and batches, and see no sequence twice. The learning rate stays constant after its
 warm-up, so that a run can continue until it reaches the target. In place of a decay, a moving average of the weights is
-evaluated. All runs together take about an hour of one core, which need not be idle.
+evaluated. All runs together take about two hours of one core, which need not be idle.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ import argparse
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from statistics import mean
+from dataclasses import dataclass, replace
+from statistics import mean, stdev
 from typing import Any
 
 import torch
@@ -26,29 +27,62 @@ from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 
 PIPELINES = ("bf16", "sqrt8", "sqrt4", "int4")
-OPTIMIZERS = ("AdamW", "Muon")
+WITH_FEEDBACK = {
+    f'chain(error_feedback(), bucketize(), compress("{codec}"), average())': f'`"{codec}"` with error feedback'
+    for codec in ("sqrt8", "sqrt4")
+}
 RANKS = 4
 SEQUENCES = 4  # of a rank in a step
 LENGTH = 64
-VOCABULARY = 2048
 HELD_OUT = 256  # sequences
 WARMUP = 50
-DENSE_STEPS = 600
-EVALUATED_STEPS = range(540, 901, 20)
 
 
-def load_sequences() -> Tensor:
+@dataclass(frozen=True)
+class Study:
+    """A model, an optimizer, and the pipelines that are compared on them."""
+
+    title: str
+    optimizer: str
+    pipelines: tuple[str, ...] = PIPELINES
+    width: int = 128
+    vocabulary: int = 2048
+    dense_steps: int = 600
+    seeds: int = 3
+
+    @property
+    def evaluated_steps(self) -> range:
+        return range(self.dense_steps * 9 // 10, self.dense_steps * 3 // 2 + 1, 20)
+
+
+STUDIES = {
+    "AdamW": Study("AdamW, 0.95M", "AdamW"),
+    "Muon": Study("Muon, 0.95M", "Muon"),
+    # A smaller model affords the seeds that a standard error of 0.6 % needs.
+    "Muon-small": Study(
+        "Muon, 0.17M",
+        "Muon",
+        pipelines=("bf16", "sqrt8", "sqrt4", *WITH_FEEDBACK),
+        width=64,
+        vocabulary=512,
+        dense_steps=400,
+        seeds=16,
+    ),
+}
+
+
+def load_sequences(vocabulary: int) -> Tensor:
     """Return the text as rows of tokens. Rare words share token 0."""
     words = re.findall(rb"[A-Za-z]+|\S|\n", sources()["train"].numpy().tobytes())
-    tokens = {word: index for index, (word, _) in enumerate(Counter(words).most_common(VOCABULARY - 1), 1)}
+    tokens = {word: index for index, (word, _) in enumerate(Counter(words).most_common(vocabulary - 1), 1)}
     return torch.tensor([tokens.get(word, 0) for word in words]).unfold(0, LENGTH, LENGTH)
 
 
-def build_model() -> nn.Module:
+def build_model(study: Study) -> nn.Module:
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    sizes = {"hidden_size": 128, "intermediate_size": 384, "num_hidden_layers": 2, "num_attention_heads": 4}
-    return LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
+    sizes = {"vocab_size": study.vocabulary, "hidden_size": study.width, "intermediate_size": 3 * study.width}
+    return LlamaForCausalLM(LlamaConfig(num_hidden_layers=2, num_attention_heads=4, use_cache=False, **sizes))
 
 
 def build_optimizers(model: nn.Module, name: str) -> list[torch.optim.Optimizer]:
@@ -61,16 +95,16 @@ def build_optimizers(model: nn.Module, name: str) -> list[torch.optim.Optimizer]
     return [adamw, torch.optim.Muon(matrices, 0.01)] if matrices else [adamw]
 
 
-def train(pipeline: str, optimizer_name: str, seed: int, sequences: Tensor) -> Iterator[tuple[int, float]]:
-    """Yield each of `EVALUATED_STEPS` with its held-out loss."""
+def train(pipeline: str, study: Study, seed: int, sequences: Tensor) -> Iterator[tuple[int, float]]:
+    """Yield each evaluated step with its held-out loss."""
     torch.manual_seed(seed)
     held_out, training = sequences[torch.randperm(len(sequences))].tensor_split([HELD_OUT])
-    model = build_model()
+    model = build_model(study)
     averaged = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.97))
-    optimizers = build_optimizers(model, optimizer_name)
+    optimizers = build_optimizers(model, study.optimizer)
     schedulers = [torch.optim.lr_scheduler.LinearLR(each, 1 / WARMUP, total_iters=WARMUP) for each in optimizers]
     params, states = list(model.parameters()), None
-    for step, batch in enumerate(training.split(RANKS * SEQUENCES)[: EVALUATED_STEPS[-1]], 1):
+    for step, batch in enumerate(training.split(RANKS * SEQUENCES)[: study.evaluated_steps[-1]], 1):
         grads = [torch.autograd.grad(model(part, labels=part).loss, params) for part in batch.chunk(RANKS)]
         run = pc.simulate(pipeline, grads, states, backend="nccl")
         states = run.states
@@ -81,7 +115,7 @@ def train(pipeline: str, optimizer_name: str, seed: int, sequences: Tensor) -> I
             for each in (*optimizers, *schedulers):
                 each.step()
         averaged.update_parameters(model)
-        if step in EVALUATED_STEPS:
+        if step in study.evaluated_steps:
             yield step, evaluate(averaged, held_out)
 
 
@@ -98,41 +132,54 @@ def find_crossing(curve: Iterable[tuple[int, float]], target: float) -> float:
         if loss <= target < previous_loss:
             return step - (step - previous_step) * (target - loss) / (previous_loss - loss)
         previous_step, previous_loss = step, loss
-    raise ValueError(f"the loss does not cross {target:.4f} between two evaluations; widen EVALUATED_STEPS")
+    raise ValueError(f"the loss does not cross {target:.4f} between two evaluations; widen evaluated_steps")
 
 
-def measure_seed(optimizer: str, seed: int, sequences: Tensor) -> dict[str, Any]:
-    """Return the loss after `DENSE_STEPS` uncompressed steps, and how many steps each pipeline needs for that loss."""
-    target = next(loss for step, loss in train("dense", optimizer, seed, sequences) if step == DENSE_STEPS)
-    steps = {name: find_crossing(train(name, optimizer, seed, sequences), target) for name in PIPELINES}
-    return {"optimizer": optimizer, "dense_loss": target, "steps": steps}
+def measure_seed(study: Study, seed: int, sequences: Tensor) -> dict[str, Any]:
+    """Return the loss at the end of the uncompressed run, and how many steps each pipeline needs for that loss."""
+    target = next(loss for step, loss in train("dense", study, seed, sequences) if step == study.dense_steps)
+    steps = {name: find_crossing(train(name, study, seed, sequences), target) for name in study.pipelines}
+    return {"optimizer": study.optimizer, "dense_loss": target, "steps": steps}
+
+
+def list_further_steps(results: dict[str, Any], study_name: str, pipeline: str) -> list[float]:
+    """Return the further steps of `pipeline` in percent, for each seed of a study that has run it."""
+    runs = [run["steps"] for key, run in results.items() if key.startswith(f"{study_name}, ")]
+    return [100 * (steps[pipeline] / STUDIES[study_name].dense_steps - 1) for steps in runs if pipeline in steps]
+
+
+def format_mean(percentages: list[float]) -> str:
+    """Format the mean with its standard error, which needs two values, and the number of values."""
+    if len(percentages) < 2:
+        return ""
+    return f"{mean(percentages):+.1f} ± {stdev(percentages) / len(percentages) ** 0.5:.1f} % ({len(percentages)})"
 
 
 def format_table(results: dict[str, Any]) -> str:
-    """Format a table of each codec's extra steps in percent, with the mean and range over the seeds."""
+    """Format a table of each pipeline's further steps, with a column for each study."""
     rows = []
-    for name in PIPELINES:
-        cells = []
-        for optimizer in OPTIMIZERS:
-            runs = [run for run in results.values() if run["optimizer"] == optimizer]
-            extra = [100 * (run["steps"][name] / DENSE_STEPS - 1) for run in runs]
-            cells.append(f"{mean(extra):+.1f} % ({min(extra):+.1f} to {max(extra):+.1f})")
-        rows.append([f'`"{name}"`', *cells])
-    return table(["Further steps to the dense loss", *OPTIMIZERS], rows)
+    for pipeline in (*PIPELINES, *WITH_FEEDBACK):
+        cells = [format_mean(list_further_steps(results, name, pipeline)) for name in STUDIES]
+        rows.append([WITH_FEEDBACK.get(pipeline, f'`"{pipeline}"`'), *cells])
+    return table(["Further steps to the dense loss", *(study.title for study in STUDIES.values())], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--studies", nargs="+", choices=STUDIES, default=list(STUDIES))
+    parser.add_argument("--seeds", nargs="+", type=int, help="default: those of the published table")
+    parser.add_argument("--pipelines", nargs="+", help="default: all of the study")
     parser.add_argument("--save", action="store_true", help="update results/further_steps.json")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    sequences, results = load_sequences(), {}
-    for seed in args.seeds:
-        for optimizer in OPTIMIZERS:
-            key = f"{optimizer}, seed {seed}"
-            results[key] = measure_seed(optimizer, seed, sequences)
+    results = {}
+    for name in args.studies:
+        study = replace(STUDIES[name], pipelines=args.pipelines or STUDIES[name].pipelines)
+        sequences = load_sequences(study.vocabulary)
+        for seed in args.seeds or range(study.seeds):
+            key = f"{name}, seed {seed}"
+            results[key] = measure_seed(study, seed, sequences)
             print(key, results[key], flush=True)
             if args.save:
                 save_result("further_steps", key, results[key])
