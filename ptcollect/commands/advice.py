@@ -17,7 +17,8 @@ from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 1.05  # a smaller ratio of step times is within the error of the model
 GPU_BYTES = 80e9
-SQRT4_COST = "It may need a few percent more steps, notably under Muon."
+SQRT4_COST = "It may need a few percent more steps."
+FOR_MUON = 'chain(error_feedback(), bucketize(), compress("sqrt4"), average())'
 _HOOK = """\
   from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
   model.register_comm_hook(None, default_hooks.bf16_compress_hook)"""
@@ -72,8 +73,12 @@ def advise(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> Iterato
     else:
         yield from _describe_choice("To train from scratch, use", best, stock)
         yield from _describe_choice("To fine-tune, use", for_tuning, stock)
+    if "sqrt4" in (best.pipeline, for_tuning.pipeline):
+        yield f"Under Muon, attach {FOR_MUON!r} instead, with DDP or HSDP."
+        yield "That avoids most of the extra steps, and takes up to 8 more bytes per parameter on a rank."
     if safe not in (best, for_tuning):
-        yield f"The best choice that needs no extra steps is {safe.name}, at {duration(safe.seconds)} per step."
+        name = safe.name if job.weights is None else f"{safe.name} without compressed weights"
+        yield f"The best choice that needs no extra steps is {name}, at {duration(safe.seconds)} per step."
     if one_node.seconds < max(best.seconds, for_tuning.seconds):
         yield f"The same global batch would take only {duration(one_node.seconds)} on {one_node.name}."
     if one_node.needs_node_memory:
@@ -99,7 +104,7 @@ def list_choices(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> I
     yield Choice(
         "one node" if has_nodes else device,
         job.predict_one_node(ranks, batches) if batches > 1 else stock_seconds,
-        cost=f"Accumulate {batches} times as many micro-batches per step, to keep the global batch.",
+        cost=f"Accumulate {batches} times as many micro-batches per step, and synchronize only the last (no_sync).",
         code=(f"  torchrun --standalone --nproc-per-node {ranks} train.py", *_format_stock(replace(job, world=ranks))),
         needs_node_memory=can_replicate,
     )
@@ -130,18 +135,18 @@ def list_choices(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> I
 def _build_choice(job: Job, row: Candidate) -> Choice:
     """Return the choice of attaching the pipeline of `row`."""
     is_local = runs_on_weights(row.pipeline)
-    allowance = row.allowance or (max(ALLOWANCES.values()) if is_local else ALLOWANCES["sqrt4"])
+    allowance = row.allowance or max(ALLOWANCES.values())
     name = "local steps" if is_local else row.name
     if row.allowance is None:
-        cost = "Its convergence was not measured: compare the loss of a short run with stock."
+        cost = "Its convergence was not measured, and it may need more steps: compare the loss of a short run."
     elif row.name == "sqrt4":
         cost = SQRT4_COST
     elif allowance > 1:
-        cost = f"This may need {allowance:.2g} times the steps, judging by small models, and wins even then."
+        cost = f"This may need {allowance:.2g} times the steps, judging by small models on up to 8 ranks."
     else:
         cost = "It is assumed to need no extra steps."
     if job.on_gpus and row.total_bytes:
-        cost += f" It takes {decimal(row.total_bytes)} more memory per GPU."
+        cost += f" It takes {decimal(row.total_bytes)} more memory per GPU than stock {job.wrapper.upper()}."
 
     arguments = f"{row.name!r}, model, optimizer"
     has_ddp_nodes = job.on_gpus and job.wrapper == "ddp" and 1 < job.node_size < job.world
@@ -149,7 +154,7 @@ def _build_choice(job: Job, row: Candidate) -> Choice:
         arguments += ", group='nodes'"
     if row.weights is not None:
         name += " with compressed weights"
-        allowance *= ALLOWANCES.get(row.name, 1.0)
+        allowance = ALLOWANCES["sqrt4"] * ALLOWANCES.get(row.name, 1.0)
         arguments += f", weights={as_code(row.weights)}"
         cost += " Do not compress the weights in preference or RL training."
         if row.weights.name not in ("sqrt8", "bf16", "fp16"):
@@ -168,7 +173,8 @@ def _format_stock(job: Job) -> tuple[str, ...]:
 
 
 def _describe_choice(opening: str, choice: Choice, stock: Choice) -> Iterator[str]:
+    memory = "The whole model must then fit on one node; see below. " if choice.needs_node_memory else ""
     ratio = f"{choice.seconds / stock.seconds:.2g} of the stock setting's {duration(stock.seconds)}"
     comparison = "and no change saves enough time" if choice is stock else ratio
-    yield f"{opening} {choice.name}: {duration(choice.seconds)} per step, {comparison}.\n{choice.cost}".strip()
+    yield f"{opening} {choice.name}: {duration(choice.seconds)} per step, {comparison}.\n{memory}{choice.cost}".strip()
     yield from choice.code

@@ -73,7 +73,7 @@ def describe_assumptions(job: Job, *, has_nodes: bool) -> str:
     """Return the text that lists the assumptions behind the predicted step times."""
     if not job.on_gpus:
         codecs = "" if job.codec_speed else " The table omits codec time; pass --codec-speed to add it."
-        return f"The advice allows for codec time and, unlike the table, for overlap with backward.{codecs}"
+        return f"Only the advice allows for overlap with backward, so its times differ from the table's.{codecs}"
     step = StepCompute(job.compute, job.params, job.frozen_params, job.micro_batches)
     share = step.embedding_share
     lines = [

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from ptcollect.commands import candidates, gpu_candidates
-from ptcollect.commands.advice import SQRT4_COST, Choice, choose
+from ptcollect.commands.advice import FOR_MUON, SQRT4_COST, Choice, choose
 from ptcollect.commands.plan import plan
 from ptcollect.interpreters.planning.gpu_step import estimate_embedding_share
 from tests.commands.test_input import invoke
@@ -37,7 +37,9 @@ def read_advice(options):
 
 def read_choices(advice):
     """Return the name, the seconds and the code of each choice in `advice`."""
-    found = re.findall(r"[Uu]se (.+?): ([\d.]+) (\S+) per step.*(?:\n(?:It|This|Accumulate).*)?((?:\n  .*)*)", advice)
+    found = re.findall(
+        r"[Uu]se (.+?): ([\d.]+) (\S+) per step.*(?:\n(?:It|This|Accumulate|The whole).*)?((?:\n  .*)*)", advice
+    )
     assert found, advice
     return [(name, float(time) * UNITS[unit], textwrap.dedent(code).strip()) for name, time, unit, code in found]
 
@@ -161,6 +163,8 @@ def check_advice(job, file):
         if is_fsdp and (is_one_node or is_hsdp):
             assert fits
             assert "If that does not fit" in advice
+        if pipeline == "sqrt4" and not is_fallback:
+            assert FOR_MUON in advice
         if steps > 1:
             assert (SQRT4_COST if pipeline == "sqrt4" else f"{steps} times the steps") in advice
     return choices
@@ -256,10 +260,19 @@ def test_plain_ddp_is_advised_on_cpus_where_backward_hides_its_transfer():
     assert read_advice("--params 82M --world 2 --bandwidth 5gbit --compute 2s").startswith("Use plain DDP")
 
 
-def test_rows_of_the_table_compete_only_if_the_user_names_them():
+def test_an_unmeasured_pipeline_wins_only_if_it_is_named_and_three_times_as_fast():
     job = "--backend nccl --params 900k --world 2 --bandwidth 10mbit --compute 300ms"
     assert "topk" not in read_advice(job)
-    assert re.match(r"Use topk: .*\nIts convergence was not measured", read_advice(f"{job} --pipelines topk"))
+    assert "topk" not in read_advice(f"{job} --pipelines topk")
+    sparse = "chain(error_feedback(),bucketize(),compress(codecs.topk(0.0001)),all_gather_avg())"
+    job = f"--backend nccl --params 900k --world 8 --bandwidth 1mbit --compute 1s --pipelines {sparse}"
+    assert re.search(r"[Uu]se chain.*topk.*\nIts convergence was not measured", read_advice(job))
+
+
+def test_the_advice_says_if_it_has_assumed_the_network():
+    job = "--backend nccl --params 900k --world 2 --compute 1s --pipelines dense"
+    assert read_advice(job).startswith("This assumes a node for each rank")
+    assert read_advice(f"{job} --ranks-per-node 2").startswith("Use ")
 
 
 @pytest.mark.parametrize(("frozen", "is_advised"), [("1B", True), ("19.995B", False)])

@@ -3,6 +3,9 @@
 import re
 
 import pytest
+import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
 from benchmarks.cluster.device_counts import count_parameters
@@ -11,10 +14,13 @@ from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES
 from benchmarks.convergence import finetune, further_steps, race
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH
+from ptcollect.commands.advice import FOR_MUON
 from ptcollect.commands.plan import DEFAULT
 from ptcollect.commands.steps_to_loss import steps_to_loss
 from tests.commands.test_advice import read_advice, read_choices
 from tests.support.pages import DOCS
+from tests.support.platforms import needs_torch
+from tests.support.ranks import on_ranks
 
 PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
 
@@ -45,6 +51,38 @@ def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
     recommended = read_recommended("**Fine-tuning**", "The evidence comes")
     assert recommended <= {pc.parse(text) for text in texts if text}
+
+
+def test_the_chain_for_muon_was_benchmarked():
+    assert FOR_MUON in PAGE
+    assert FOR_MUON in further_steps.WITH_FEEDBACK
+
+
+def train_with_muon(rank, wrapper, pipeline):
+    """Return the change of a matrix in 20 steps, on inputs whose columns differ in scale."""
+    torch.manual_seed(0)
+    model = layer = torch.nn.Linear(32, 32, bias=False)
+    start = layer.weight.detach().clone()
+    if wrapper == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(layer)
+    else:
+        fully_shard(layer, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard")))
+    optimizer = torch.optim.Muon(model.parameters(), 0.001, ns_steps=3)
+    if pipeline is not None:
+        pc.attach(pipeline, model, optimizer)
+    torch.manual_seed(1 + rank)
+    for _ in range(20):
+        optimizer.zero_grad()
+        model(torch.randn(16, 32) * torch.logspace(-1, 0, 32)).square().mean().backward()
+        optimizer.step()
+    return (layer.weight if wrapper == "ddp" else layer.weight.full_tensor()).detach() - start
+
+
+@needs_torch("2.9", "torch's Muon")
+@on_ranks(4, wrapper=["ddp", "hsdp"])
+def test_error_feedback_brings_muon_closer_to_the_uncompressed_run(rank, n, wrapper):
+    stock, plain, with_feedback = (train_with_muon(rank, wrapper, each) for each in (None, "sqrt4", FOR_MUON))
+    assert (with_feedback - stock).norm() < 0.7 * (plain - stock).norm()
 
 
 @pytest.fixture
