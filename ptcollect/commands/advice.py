@@ -10,7 +10,7 @@ from rich.filesize import decimal
 
 from ptcollect.commands.candidates import Candidate, as_code, needs_nodes
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.commands.job import Job
+from ptcollect.commands.job import PlanJob
 from ptcollect.commands.quantities import duration, format_number
 from ptcollect.commands.steps_to_loss import ALLOWANCES, FINE_TUNING, FROM_SCRATCH, LOCAL_ALLOWANCE
 from ptcollect.stages.inputs import runs_on_weights
@@ -57,7 +57,7 @@ def choose(choices: Sequence[Choice]) -> Choice:
     return best
 
 
-def advise(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> Iterator[str]:
+def advise(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Iterator[str]:
     """Yield the lines of advice, given the table's `rows` and the pipelines that the user has `named`."""
     choices = list(list_choices(job, rows, named))
     stock, one_node = choices[:2]
@@ -89,7 +89,7 @@ def advise(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> Iterato
         yield from _describe_choice("If that does not fit, keep FSDP2 on all nodes and use", choose(sharded), stock)
 
 
-def list_choices(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> Iterator[Choice]:
+def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Iterator[Choice]:
     """Yield the stock setting, one node, and then the other choices, simpler ones first."""
     by_name = {row.name: row for row in rows if row.weights is None}
     stock_name = "the stock setting" if _format_stock(job) else "plain DDP, the stock setting"
@@ -132,7 +132,7 @@ def list_choices(job: Job, rows: Sequence[Candidate], named: Sequence[str]) -> I
             yield replace(choice, name=f"HSDP with {row.name}", code=code + choice.code, needs_node_memory=True)
 
 
-def _build_choice(job: Job, row: Candidate) -> Choice:
+def _build_choice(job: PlanJob, row: Candidate) -> Choice:
     """Return the choice of attaching the pipeline of `row`."""
     is_local = runs_on_weights(row.pipeline)
     allowance = row.allowance or max(ALLOWANCES.values())
@@ -162,7 +162,7 @@ def _build_choice(job: Job, row: Candidate) -> Choice:
     return Choice(name, job.predict_step(row), allowance, cost, (f"  pc.attach({arguments})",), row.name)
 
 
-def _format_stock(job: Job) -> tuple[str, ...]:
+def _format_stock(job: PlanJob) -> tuple[str, ...]:
     """Return the code of the stock setting. Plain DDP needs none."""
     if job.wrapper == "ddp":
         needs_hook = job.on_gpus and job.param_dtype == torch.float32 and job.world > 1

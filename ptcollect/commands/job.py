@@ -21,7 +21,7 @@ _BUCKET_ELEMENTS = 25 * 2**20 // 4  # DDP's default
 
 
 @dataclass(frozen=True)
-class Job:
+class PlanJob:
     """A model on a cluster. Apart from `on_gpus`, the fields are the arguments of `compare_on_gpus`."""
 
     on_gpus: bool

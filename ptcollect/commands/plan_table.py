@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ptcollect.commands.candidates import Candidate
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.commands.job import Job
+from ptcollect.commands.job import PlanJob
 from ptcollect.commands.quantities import duration, format_number
 from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
 from ptcollect.interpreters.planning.link import Link, TwoLevel
@@ -69,7 +69,7 @@ def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, ha
     return "\n".join(lines)
 
 
-def describe_assumptions(job: Job, *, has_nodes: bool) -> str:
+def describe_assumptions(job: PlanJob, *, has_nodes: bool) -> str:
     """Return the text that lists the assumptions behind the predicted step times."""
     if not job.on_gpus:
         codecs = "" if job.codec_speed else " The table omits codec time; pass --codec-speed to add it."
