@@ -20,7 +20,7 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.foundation.state.spans import drop_values, expand_spans, has_spans, map_residuals, name_spans, read_spans
 from ptcollect.foundation.torch_internals import graph_task
-from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.dispatch import run_for_adapter
 from ptcollect.interpreters.step.meter import Meter
 from ptcollect.interpreters.step.metrics import read_totals
 from ptcollect.interpreters.step.resume import resolve_rank_state

@@ -19,7 +19,7 @@ LAYERS = (
     *(f"foundation.{name}" for name in FOUNDATION.split()),
     *("kernels", "codecs", "stages.comm", "stages", "topologies", "reducers", "transforms", "transforms.parameters"),
     *("recipes", "parsing", "pickling"),
-    *(f"interpreters.{name}" for name in ("step", "planning", "runtime", "functional")),
+    *(f"interpreters.{name}" for name in ("step", "planning", "runtime", "functional", "dispatch")),
     *("testing", "adapters", "integrations", "elastic", "__init__", "measure", "commands", "__main__"),
 )
 """From the lowest to the highest; docs/design.md has the same order."""
@@ -27,9 +27,6 @@ MODULES = {
     ".".join(path.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in ROOT.rglob("*.py")
 }
-
-DISPATCH = ("ptcollect.stages.pipeline", "ptcollect.interpreters.functional.dispatch")
-"""The one arrow that points upward. It is resolved when a pipeline is called, and not at import."""
 
 
 def imports(module: str) -> set[str]:
@@ -49,12 +46,11 @@ def layer(module: str) -> int:
 def test_every_import_points_to_a_lower_layer():
     arrows = {(module, name) for module in MODULES for name in imports(module)}
     upward = {(module, name) for module, name in arrows if layer(name) > layer(module)}
-    assert upward == {DISPATCH, (DISPATCH[0], "ptcollect")}
+    assert not upward
 
 
 def test_there_are_no_import_cycles():
     graph = {module: imports(module) for module in MODULES}
-    graph[DISPATCH[0]] -= {DISPATCH[1], "ptcollect"}
     TopologicalSorter(graph).prepare()  # raises CycleError, with the circle
 
 

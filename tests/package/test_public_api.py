@@ -103,6 +103,22 @@ def test_the_version_is_the_latest_release_in_the_changelog():
     assert f'\nversion = "{pc.__version__}"' in (root / "pyproject.toml").read_text()
 
 
+def test_a_stage_lists_its_public_members_and_at_most_thirty_names():
+    pipelines = [pc.parse(text) for text in ("sqrt8", "int8", "low_rank", "recipes.diloco(2)", "hierarchical")]
+    for stage in (each for pipeline in pipelines for each in (pipeline, *pipeline.all_stages())):
+        assert set(MEMBERS["Pipeline" if isinstance(stage, pc.Pipeline) else "Transform"].split()) <= set(dir(stage))
+        assert len([name for name in dir(stage) if not name.startswith("_")]) <= 30
+        assert stage.is_builtin
+        assert "is_builtin" not in dir(stage)
+
+
+def test_a_custom_stage_lists_what_its_class_adds():
+    class Scaled(pc.Transform):
+        factor = 2.0
+
+    assert "factor" in dir(Scaled())
+
+
 def test_public_api_is_compatible_with_the_snapshot():
     assert not find_breaks(), "keep the old spelling in ptcollect/foundation/deprecated.py"
 

@@ -20,7 +20,7 @@ from ptcollect.foundation.state.formats import read_world_size
 from ptcollect.foundation.state.layout import Keeper, State
 from ptcollect.foundation.state.partial import complete_residuals, name_partial, read_path
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
-from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.control import Control

@@ -17,7 +17,7 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.pinned import copy_to_devices
 from ptcollect.foundation.leaves.tree import Leaves, flatten
 from ptcollect.foundation.options import Group, RunOptions
-from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.control import Control

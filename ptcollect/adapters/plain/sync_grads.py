@@ -25,7 +25,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
-from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.interpreters.step.caller import AUXILIARY, Caller
 from ptcollect.stages.pipeline import Pipeline

@@ -19,31 +19,29 @@ from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.interpreters.step.caller import AUXILIARY, Caller, Outcome
 from ptcollect.stages.comm.context import position
-from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.pipeline import Engine, Pipeline
 
 _DIRECT = "direct call"
 
 
-def run_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
-    """Run a user's own call of `pipeline`, and return the result and the new state."""
-    outcome = _route_call(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
-    return outcome.tree, outcome.state
+class Dispatcher(Engine):
+    """The engine of all pipelines. It runs the user's own calls; adapters use `run_for_adapter`."""
 
+    def run(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
+        outcome = _route_call(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
+        return outcome.tree, outcome.state
 
-def start_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
-    """Begin a user's own call of `pipeline` on the communication thread."""
-    _refuse_make_fx(pipeline, options, "start() of", "use update")
-    if _needs_derivative(tree, state, options):
-        raise PipelineError(
-            f"{pipeline!r}.start() runs on another thread, so it does not support autograd or torch.func; use "
-            "update() instead"
-        )
-    return engine.start(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
+    def start(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
+        _refuse_make_fx(pipeline, options, "start() of", "use update")
+        if _needs_derivative(tree, state, options):
+            raise PipelineError(
+                f"{pipeline!r}.start() runs on another thread, so it does not support autograd or torch.func; use "
+                "update() instead"
+            )
+        return engine.start(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
 
-
-def record_direct(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
-    """Record a user's own call of `pipeline` as one operator of a compiled graph."""
-    return compiled.record(pipeline, tree, state, options)
+    def record(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
+        return compiled.record(pipeline, tree, state, options)
 
 
 @eager
