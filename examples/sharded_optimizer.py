@@ -163,7 +163,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
         if dist.is_initialized():
             for param in param_group["params"]:
                 weights = param.detach().contiguous()
-                dist.broadcast(weights, src=0)
+                dist.broadcast(weights.view(-1).view(torch.uint8), src=0)  # backends lack some dtypes
                 param.detach().copy_(weights)
 
     @torch.no_grad()
@@ -298,7 +298,10 @@ def check_state(state: dict[str, Any], param: Tensor, options: dict[str, Any]) -
     """Raise if the saved state of a parameter belongs to another algorithm or shape."""
     for name, value in state.items():
         if name not in (MUON_STATE if options["muon"] else ADAMW_STATE):
-            raise ValueError(f"the checkpoint has {name} of another algorithm for a group with muon={options['muon']}")
+            raise ValueError(
+                f"the checkpoint has {name} of another algorithm for a group with muon={options['muon']}; "
+                "set muon or use_muon only for the groups whose saved state is Muon's"
+            )
         if name != "step" and value.shape != param.shape:
             raise ValueError(f"expected {name} of the shape {tuple(param.shape)}, got {tuple(value.shape)}")
 

@@ -474,3 +474,12 @@ def test_the_guides_step_in_place_works_with_a_scaler(rank, n):
         assert torch.equal(master["weight"], before) == overflows
     assert master["weight"].grad.mean().item() == pytest.approx(0.015, rel=0.02)
     assert scaler.get_scale() == 512
+
+
+@on_ranks(2)
+def test_frozen_parameters_start_from_rank_0_in_dtypes_that_the_backend_lacks(rank, n):
+    values = torch.full((3, 2), rank + 1).T
+    frozen = [torch.nn.Parameter(values.to(dtype), False) for dtype in (torch.float8_e4m3fn, torch.int16)]
+    scalar = torch.nn.Parameter(torch.tensor(rank + 1.0))
+    ShardedOptimizer([*frozen, scalar])
+    assert all(param.float().eq(1).all() for param in (*frozen, scalar))
