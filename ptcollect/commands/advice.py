@@ -135,7 +135,7 @@ def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) 
 def _build_choice(job: PlanJob, row: Candidate) -> Choice:
     """Return the choice of attaching the pipeline of `row`."""
     is_local = runs_on_weights(row.pipeline)
-    allowance = row.allowance or max(ALLOWANCES.values())
+    allowance = replace(row, weights=None).allowance or max(ALLOWANCES.values())
     name = "local steps" if is_local else row.name
     if row.allowance is None:
         cost = "Its convergence was not measured, and it may need more steps: compare the loss of a short run."
@@ -154,7 +154,7 @@ def _build_choice(job: PlanJob, row: Candidate) -> Choice:
         arguments += ", group='nodes'"
     if row.weights is not None:
         name += " with compressed weights"
-        allowance = ALLOWANCES["sqrt4"] * ALLOWANCES.get(row.name, 1.0)
+        allowance *= ALLOWANCES["sqrt4"]
         arguments += f", weights={as_code(row.weights)}"
         cost += " Do not compress the weights in preference or RL training."
         if row.weights.name not in ("sqrt8", "bf16", "fp16"):

@@ -283,3 +283,9 @@ def test_local_steps_are_advised_only_if_their_state_fits_the_gpu(frozen, is_adv
 
 def test_a_single_gpu_keeps_the_stock_setting():
     assert read_advice("--backend nccl --params 900k --world 1 --compute 10us").startswith("Use plain DDP")
+
+
+def test_compressed_weights_do_not_excuse_an_unmeasured_codec():
+    job = "--backend nccl --params 70B --world 16 --ranks-per-node 8 --wrapper fsdp --bandwidth 10gbit --compute 1s"
+    advice = read_advice(f"{job} --weights sqrt8 --pipelines sqrt8,sign")
+    assert advice.startswith("Use sqrt8 with compressed weights")
