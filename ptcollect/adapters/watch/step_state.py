@@ -12,32 +12,31 @@ A step holds the old and the new residuals anyway, so keeping the old ones takes
 pass, or if residuals are updated in place. In those cases, a large model stops keeping them after its first step, and
 starts again once a pass has been discarded.
 
-The gradient of each parameter is in one of two states:
-
-    State    Event                                        Method           Next state
-    settled  a pass writes it, and an optimizer is known  end_pass         pending (in `_pending`)
-    pending  another pass adds to it                      end_pass         pending
-    pending  its optimizer steps on it                    _release         settled
-    pending  the next pass finds it cleared               _discard         settled, with its state rolled back
-
-A parameter that was rolled back stays in `_rolled_back` until its next step, which checks for copies of its gradient.
-
-The copy for a rollback, `_earlier`, is in one of four states. It becomes empty whenever no gradient is pending.
-
-    empty           a pass begins                           begin_pass     whole (`_is_whole`)
-    whole           only some pending gradients settle      _release       partial, without their entries
-    partial         a pass begins                           begin_pass     partial, refilled from `current`
-    whole, partial  a large model needs the memory          begin_pass     lost (`_is_lost`)
-
-A rollback from a lost copy zeros the residuals, warns, and sets `expects_discards`, so that no copy is lost again.
-
-The watcher as a whole has three modes, and never returns to an earlier one:
+The watcher has three modes, and never returns to an earlier one:
 
     rolling back  The first mode of a stateful pipeline: `_is_active` and `_rolls_back`.
     watching      Only `_is_active`. Every pass updates the state, and a discarded one warns. It follows a marked
                   checkpoint, or a change of the weights without a step, if nothing has been discarded yet.
     off           Not `_is_active`. It follows that warning, any other sign of copied gradients, or `stop`. A stateless
-                  pipeline starts here.
+                  pipeline starts here. An edit of a DTensor gradient in place only warns, and changes no mode.
+
+In the first mode, once its optimizer is known, a gradient is either settled or pending (in `_pending`):
+
+    settled, pending  a pass writes it                    end_pass            pending
+    pending           its optimizer steps on it           _release            settled
+    pending           the next pass finds it cleared      _discard, _release  settled, with its state rolled back
+
+A parameter that was rolled back stays in `_rolled_back` until its next step, which checks for copies of its gradient.
+
+The copy for a rollback, `_earlier`, becomes empty whenever no gradient is pending, and its flags then mean nothing:
+
+    empty             a pass begins                       begin_pass          whole (`_is_whole`)
+    whole             only some pending gradients settle  _release            partial, without their entries
+    partial           a pass begins                       begin_pass          partial, refilled from `current`
+    any               a large model needs the memory      begin_pass          lost (`_is_lost`, which takes precedence)
+
+A rollback from a lost copy zeros the residuals, warns, and sets `expects_discards`, so that no copy is lost again.
+A pass with NaN has changed no residual, so discarding it does none of that, and adds nothing to `_rolled_back`.
 """
 
 from __future__ import annotations
