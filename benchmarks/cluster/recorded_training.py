@@ -251,7 +251,7 @@ def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case)
     if "diloco" in case.line and case.wrapper in ("ddp", "attach") and case.nodes > 1:
         # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
         group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
-        sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group
+        sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda layout: group
         options["group"] = "nodes"
     pc.attach(pipeline, model, optimizer, replicas="trust", **options)
 
