@@ -115,8 +115,10 @@ def test_a_stage_lists_its_public_members_and_at_most_thirty_names():
 def test_a_custom_stage_lists_what_its_class_adds():
     class Scaled(pc.Transform):
         factor = 2.0
+        name = "scaled"  # overrides a member that the built-in stages do not list
 
-    assert "factor" in dir(Scaled())
+    assert {"factor", "name"} <= set(dir(Scaled()))
+    assert "is_builtin" not in dir(Scaled())
 
 
 def test_public_api_is_compatible_with_the_snapshot():
