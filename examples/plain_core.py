@@ -1,7 +1,8 @@
 """The library's four central functions in plain torch: `bucketize`, `compress`, `ring_reduce` and `all_to_all_avg`.
 
 They average float32 gradients in one bucket, on two or more ranks. `main` checks that ptcollect's stages of the same
-names give bitwise identical results.
+names give bitwise identical results. With numbered names, the ring can round differently, because ptcollect sorts
+"layer2" before "layer10".
 
 Run it with `python examples/plain_core.py`, or on more ranks: `torchrun --nproc-per-node 4 examples/plain_core.py`.
 """
