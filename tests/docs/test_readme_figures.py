@@ -41,8 +41,8 @@ def describe_slow_link() -> str:
 
 
 def describe_tiny_model() -> str:
-    ratios = read_cells(BENCHMARKS, "shapes", "10,000 parameters", 'DDP, `"sqrt8"`')
-    ratios += read_cells(BENCHMARKS, "shapes", "10,000 parameters", 'Plain module, `"sqrt8"`')
+    columns = [f'{model}, `"{name}"`' for model in ("DDP", "Plain module") for name in ("dense", "sqrt8")]
+    ratios = [ratio for column in columns for ratio in read_cells(BENCHMARKS, "shapes", "10,000 parameters", column)]
     return f"takes {round(min(ratios), 1):g} to {round(max(ratios), 1):g} times as long as plain DDP's"
 
 
