@@ -1,0 +1,1 @@
+"""Seeded random programs that combine many options, each checked against an independent oracle."""

@@ -1,0 +1,128 @@
+"""Custom transforms, reducers and codecs that use only public names. Each leaves the mean unchanged."""
+
+import zlib
+from dataclasses import dataclass
+
+import torch
+
+import ptcollect as pc
+
+
+def negate(tree):
+    return {path: -leaf for path, leaf in tree.items()}
+
+
+def transpose(tree):
+    return {path: leaf.T if leaf.ndim == 2 else leaf for path, leaf in tree.items()}
+
+
+@pc.transform(consensus=True, leafwise=True)
+async def negated(tree, reduce):
+    return negate(await reduce(negate(tree)))
+
+
+@pc.transform(consensus=True, leafwise=True)
+async def upcast(tree, reduce, *, factor=1.0):
+    """Send at least float32, times a factor that may take the values out of float16's range."""
+    wide = {path: leaf.to(torch.promote_types(leaf.dtype, torch.float32)) * factor for path, leaf in tree.items()}
+    means = await reduce(wide)
+    return {path: (means[path] / factor).to(leaf.dtype) for path, leaf in tree.items()}
+
+
+@pc.transform(consensus=True, leafwise=True)
+async def twice(tree, reduce):
+    """Send the leaves and then their negatives, so that swapped messages change the result."""
+    first = await reduce(tree)
+    second = await reduce(negate(tree))
+    return {path: first[path] / 2 - second[path] / 2 for path in tree}
+
+
+@pc.transform(consensus=True, leafwise=True)
+async def checksummed(tree, reduce, context):
+    """Multiply the result by a factor that is 1 only if all ranks sum the checksum of the same paths."""
+    checksum = 1 + sum(zlib.crc32(path.encode()) % 97 for path in tree)
+    total = await context.all_reduce(torch.tensor([float(checksum)]))
+    factor = total[0] / (checksum * context.size)
+    return {path: (mean * factor).to(mean.dtype) for path, mean in (await reduce(tree)).items()}
+
+
+class transposed(pc.Transform):
+    """Send each matrix column by column."""
+
+    consensus = leafwise = True
+
+    def init(self, inner, params):
+        return {"inner": inner.begin(transpose(params))}
+
+    async def update(self, inner, tree, state, context):
+        means, inner_state = await inner.apply(transpose(tree), state["inner"], context)
+        return transpose(means), {"inner": inner_state}
+
+
+def list_peers(comm):
+    return [rank for rank in range(comm.size) if rank != comm.rank]
+
+
+async def average_part(part, comm, offset, fork_depth):
+    """Send `part` to all peers and average it, after halving it in `fork_depth` levels of forks."""
+    if fork_depth and len(part) > 1:
+        middle = len(part) // 2
+        first = average_part(part[:middle], comm, offset, fork_depth - 1)
+        second = average_part(part[middle:], comm, offset + middle, fork_depth - 1)
+        return torch.cat(await comm.fork([first, second]))
+    peers, own = list_peers(comm), comm.encode(part, at=offset)
+    packets = await comm.exchange(send=dict.fromkeys(peers, own), recv=dict.fromkeys(peers, len(part)))
+    return sum(comm.decode(packets.get(rank, own)) / comm.size for rank in range(comm.size))
+
+
+@pc.reducer()
+async def gathered_avg(x, comm, *, fork_depth=0):
+    return await average_part(x, comm, 0, fork_depth)
+
+
+@pc.reducer(same_peers=True)
+async def same_peers_avg(x, comm):
+    return await average_part(x, comm, 0, 0)
+
+
+@pc.reducer()
+async def root_avg(x, comm):
+    """Average on rank 0, which makes a request for each peer, whereas the others make two."""
+    if comm.rank != 0:
+        await comm.exchange(send={0: comm.encode(x)}, recv={})
+        packets = await comm.exchange(send={}, recv={0: len(x)})
+        return comm.decode(packets[0])
+    mean = x / comm.size
+    for peer in list_peers(comm):
+        packets = await comm.exchange(send={}, recv={peer: len(x)})
+        mean += comm.decode(packets[peer]) / comm.size
+    packet = comm.encode(mean, scale=1 / comm.size)
+    await comm.exchange(send=dict.fromkeys(list_peers(comm), packet), recv={})
+    return comm.decode(packet)
+
+
+@dataclass(frozen=True, repr=False)
+class six_bits(pc.codecs.BlockCodec):
+    """Integers from -31 to 31 times a scale."""
+
+    bits = 6
+    levels = 31
+    block: int = 32
+
+    def quantised(self, rows):
+        scale = rows.abs().amax(1) / self.levels
+        return scale, (rows / scale.clamp(min=1e-30).unsqueeze(1)).round()
+
+
+@dataclass(frozen=True, repr=False)
+class two_bytes(pc.Codec):
+    """The bytes of bfloat16."""
+
+    def wire_bytes(self, numel):
+        return 2 * numel
+
+    def encode(self, x, key):
+        return x.to(torch.bfloat16).view(torch.uint8)
+
+    def decode(self, packet, numel, dtype):
+        return packet.view(torch.bfloat16).to(dtype)

@@ -1,0 +1,410 @@
+"""The options of a random gradient program, and how a program is drawn from them."""
+
+import contextlib
+import importlib
+import math
+import random
+import warnings
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from unittest import mock
+
+import torch
+
+F16, BF16, F32, F64, C64, INT = torch.half, torch.bfloat16, torch.float, torch.double, torch.cfloat, torch.long
+
+MIXED_SHAPES = ((), (0,), (1,), (3,), (7, 5), (24, 16), (60,), (4, 6, 2, 3), (8, 4, 3, 3), (257,), (32, 18))
+EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapped without an error
+CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed")
+CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root")
+CUSTOM_CODECS = ("custom block", "custom plain")
+MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
+DIRECT_CALLS = ("simulate", "call", "donate")
+
+# The largest error of one encoding, over the largest input. Other codecs have no such bound.
+CODEC_ERRORS = {
+    None: 0,
+    "bf16": 2**-8,
+    "fp16": 2**-11,
+    "int8": 1 / 254,
+    "sqrt8": 1 / 127,
+    "sqrt4": 1 / 7,
+    "int4": 1 / 14,
+    "custom block": 1 / 50,
+    "custom plain": 2**-8,
+}
+
+# Whole pipelines, as `parse` reads them, and the options that describe them to the rules and the oracle.
+RECIPES = {
+    "dense": {},
+    "bf16": {"codec": "bf16"},
+    "sqrt8": {"codec": "sqrt8"},
+    "int8": {"codec": "int8", "feedback": "default"},
+    "topk": {"codec": "topk", "feedback": "default"},
+    "hierarchical": {"shard": "mesh"},
+    "recipes.power_sgd()": {"map": "low_rank", "feedback": "default"},
+    "recipes.loco()": {"codec": "other", "feedback": "other"},
+    "recipes.demo()": {"codec": "other", "feedback": "other", "reducer": "senders"},
+    "recipes.demo(vectors='p1', signs=False)": {"codec": "other", "feedback": "other", "reducer": "senders"},
+    "recipes.dion()": {"map": "low_rank", "feedback": "other"},
+    "recipes.one_bit_adam(1)": {"codec": "other", "feedback": "other"},
+    "recipes.sdp4bit()": {"codec": "other", "shard": "mesh", "reducer": "all_to_all"},
+    "recipes.qgz()": {"codec": "int4", "shard": "mesh", "reducer": "all_to_all"},
+}
+
+# A value that is listed twice is drawn twice as often.
+OPTIONS = {
+    # Each letter is the node of one rank.
+    "world": ("a", "aa", "ab", "aaa", "aaa", "aab", "aaaa", "aabb", "aabb", "aabb", "abab", "aaab", "aaabbb", "aabbcc"),
+    "backend": ("gloo", "nccl"),
+    "leaf_count": (1, 2, 3, 3, 5),
+    "shapes": (MIXED_SHAPES, MIXED_SHAPES, MIXED_SHAPES, EQUAL_SHAPES),  # each leaf draws one of these
+    "dtypes": ((F32,), (F32,), (F32,), (BF16,), (BF16,), (F16,), (F16,), (F32, F16), (F32, BF16), (F32, F64, C64, INT)),
+    "layouts": ("contiguous", "mixed"),
+    "step_count": (1,),  # a pipeline with state gets at least the steps that it needs to use it
+    "values": ("unit", "small", "near 65504", "near 65504"),
+    "weights": (None, None, None, "unequal", "one rank idle", "one rank has all"),
+    "scale": (None, None, None, 1.0, 1024.0, 1024.0, 65536.0, 65536.0, 1000.0, 0.5),
+    "missing": (None, None, "on some ranks", "on all ranks"),
+    "nan": (False,) * 9 + (True,),
+    "recipe": (None,) * 100 + tuple(RECIPES),
+    "feedback": (None,) * 5 + ("default",) * 4 + ("leaky", "bf16"),
+    "buckets": (None, 1024, "8MiB", "8MiB"),
+    "shard": (None, None, None, None, "nodes", "nodes", "codec outside", "mesh"),
+    "codec": (None,) * 6 + ("bf16", "fp16", "int8", "sqrt8") * 2 + ("sqrt4", "int4", "sign", "topk", *CUSTOM_CODECS),
+    "reducer": ("average",) * 7
+    + ("ring", "all_to_all") * 3
+    + ("all_gather", "native", "auto", "halves", "sum", "senders", *CUSTOM_REDUCERS),
+    "check": ("every_step", "off"),
+    "thresholds": ("real", "tiny"),
+    "extra_count": (0, 0, 0, 1, 1, 1, 2),
+    # Only programs on real ranks vary these.
+    "adapter": ("simulate",),
+    "shared_memory": (False,),
+    "micro_batches": (1,),
+    "bucket_view": (False,),
+    "ddp_bucket_mb": (25,),
+}
+
+# Each of these stages turns off some fast paths, so a program has only `extra_count` of them, and those of its theme.
+EXTRAS = {
+    "before": ("scale", "clamp", "norm", "stateless"),
+    "outer": ("momentum", "momentum", *CUSTOM_TRANSFORMS),
+    "map": ("tiles", "linear", "linear", "low_rank"),
+    "inner": ("scale", "clamp", "tiles", "linear", "upcast"),  # between `bucketize` and the reducer
+    "route": ("partition", "piecewise"),
+    "after": ("scale", "clamp", "norm"),
+}
+
+
+class AllBut:
+    """The set of all values but the given ones."""
+
+    def __init__(self, *excluded):
+        self.excluded = excluded
+
+    def __contains__(self, value):
+        return value not in self.excluded
+
+
+# Independent draws seldom meet the five or six conditions of one path. A theme keeps only some values of some options.
+THEMES = {
+    "any": {},
+    "overflow": {
+        "values": ["near 65504"],
+        "dtypes": [(F16,), (F32, F16)],
+        "weights": ["unequal", "one rank has all"],
+        "recipe": [None],
+        "codec": [None, "fp16"],
+        "feedback": [None],
+        "extra_count": [1, 2],
+        "nan": [False],
+    },
+    "residuals": {
+        "recipe": [None],
+        "feedback": ["default", "leaky"],
+        "codec": ["bf16", "int8", "sqrt8", "int4", "sign", "topk", *CUSTOM_CODECS],
+        "scale": [None, 1024.0, 65536.0],
+        "dtypes": [(F32,), (BF16,)],
+        "world": AllBut("a", "aa", "ab"),
+        "reducer": ["average", "ring", "all_to_all", "auto", "sum"],
+        "weights": [None],
+        "extra_count": [0],
+    },
+    "unused": {"missing": AllBut(None), "layouts": ["mixed"], "world": ["aa", "ab", "aaa"]},
+    "widening": {
+        "world": AllBut("a"),
+        "dtypes": [(F16,), (BF16,)],
+        "leaf_count": AllBut(1, 2),
+        "recipe": [None],
+        "buckets": AllBut(None, "8MiB"),
+        "inner": AllBut(),
+        "extra_count": [0],
+    },
+    "recipes": {"world": AllBut("a"), "recipe": AllBut(None)},
+    "custom transforms": {"world": AllBut("a"), "recipe": [None], "outer": CUSTOM_TRANSFORMS, "extra_count": [0, 1]},
+    "custom reducers": {"world": AllBut("a"), "recipe": [None], "reducer": CUSTOM_REDUCERS},
+}
+
+# With these, a few hundred elements take the paths of leaves with millions.
+TINY_THRESHOLDS = {
+    "ptcollect.stages.comm.pieces": {"PIECE": 64, "STREAM_PIECE": 256},
+    "ptcollect.stages.comm.bucket_io": {"_MIN_GATHERED": 64, "_MIN_MEAN_LEAF": 16},
+    "ptcollect.stages.comm.window": {"MIN_WINDOW": 2 << 20},
+    "ptcollect.reducers.average": {"_BYTES_PER_RING_RANK": 256},
+    "ptcollect.adapters.watch.step_state": {"SMALL_MODEL": 0},
+}
+EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used", ".*gets flat parts of each node")
+
+
+class Leaf(NamedTuple):
+    shape: tuple
+    dtype: torch.dtype
+    layout: str
+    magnitude: float
+    """The bound on its gradients, as the pipeline gets them."""
+
+
+@dataclass
+class Step:
+    seed: int
+    weights: list | None
+    """The weight of each rank."""
+    absent: set
+    """The pairs of path and rank that have no gradient."""
+    nan_rank: int | None = None
+    """The rank whose first leaf holds a NaN."""
+
+
+@dataclass
+class Program:
+    """A value for each key of `OPTIONS` and `EXTRAS`, and the leaves and steps that were drawn with them."""
+
+    name: str
+    world: str
+    backend: str
+    leaf_count: int
+    shapes: tuple
+    dtypes: tuple
+    layouts: str
+    step_count: int
+    values: str
+    weights: str | None
+    scale: float | None
+    missing: str | None
+    nan: bool
+    recipe: str | None
+    feedback: str | None
+    buckets: int | str | None
+    shard: str | None
+    codec: str | None
+    reducer: str
+    check: str
+    thresholds: str
+    extra_count: int
+    adapter: str
+    shared_memory: bool
+    micro_batches: int
+    bucket_view: bool
+    ddp_bucket_mb: float
+    before: str | None = None
+    outer: str | None = None
+    map: str | None = None
+    inner: str | None = None
+    route: str | None = None
+    after: str | None = None
+    leaves: dict = field(default_factory=dict)
+    steps: list = field(default_factory=list)
+
+    @property
+    def world_size(self):
+        return len(self.world)
+
+    @property
+    def axes(self):
+        """The sizes of the mesh's dims, or None for a plain group."""
+        if self.shard != "mesh":
+            return None
+        return {"node": len(set(self.world)), "local": self.world.count("a")}
+
+    @property
+    def magnitude(self):
+        """The bound on all gradients, as the pipeline gets them."""
+        return {"unit": 1.0, "small": 0.01, "near 65504": 56000.0}[self.values]
+
+    @property
+    def clip_limit(self):
+        return 0.5 * self.magnitude / (self.scale or 1)
+
+    @property
+    def is_stateful(self):
+        return bool(self.feedback) or self.outer == "momentum" or self.map == "low_rank" or self.route == "piecewise"
+
+    def __str__(self):
+        chosen = {key: value for key, value in vars(self).items() if value and key not in ("shapes", "steps")}
+        return ", ".join(f"{key}={value!r}" for key, value in chosen.items())
+
+
+def draw_program(name, options=OPTIONS, themes=tuple(THEMES)):
+    """Return the program that `name` seeds. `themes` lists the keys of `THEMES` from which it draws one."""
+    rng = random.Random(name)
+    theme = THEMES[rng.choice(list(themes))]
+    choices = {key: draw_value(rng, values, theme.get(key)) for key, values in options.items()}
+    extras = rng.sample(list(EXTRAS), choices["extra_count"])
+    for key, values in EXTRAS.items():
+        if key in extras or key in theme:
+            choices[key] = draw_value(rng, values, theme.get(key))
+    program = Program(name, **choices)
+    for rule in RULES:
+        rule(program)
+    program.leaves = {f"p{index}": draw_leaf(rng, program, index) for index in range(program.leaf_count)}
+    program.steps = [draw_step(rng, program) for _ in range(program.step_count)]
+    if program.nan:
+        rng.choice(program.steps).nan_rank = rng.randrange(program.world_size)
+    return program
+
+
+def draw_value(rng, values, wanted):
+    """Draw one of the `values` that a theme wants, or any of them if it wants none."""
+    candidates = [value for value in values if wanted is None or value in wanted]
+    return rng.choice(candidates or values)
+
+
+def draw_leaf(rng, program, index):
+    shapes, dtypes = program.shapes, program.dtypes
+    if index == 0:  # the first leaf always has a gradient, so that every rank has a backward pass
+        shapes = [shape for shape in shapes if math.prod(shape) > 3]
+        dtypes = [dtype for dtype in dtypes if dtype != INT]
+    layouts = ("contiguous", "permuted", "permuted", "gaps") if program.layouts == "mixed" else ("contiguous",)
+    magnitude = program.magnitude * rng.choice((1, 1, 1 / 64))
+    return Leaf(rng.choice(shapes), rng.choice(dtypes), rng.choice(layouts), magnitude)
+
+
+def draw_step(rng, program):
+    weights = draw_weights(rng, program.weights, program.world_size)
+    return Step(rng.getrandbits(31), weights, draw_absent(rng, program))
+
+
+def draw_weights(rng, kind, world_size):
+    if kind is None:
+        return None
+    weights = [float(rng.choice((1, 2, 3, 14))) for _ in range(world_size)]
+    chosen = rng.randrange(world_size)
+    if kind == "one rank has all":
+        return [weight if rank == chosen else 0.0 for rank, weight in enumerate(weights)]
+    if kind == "one rank idle" and world_size > 1:
+        weights[chosen] = 0.0
+    return weights
+
+
+def draw_absent(rng, program):
+    if program.missing is None:
+        return set()
+    ranks = range(program.world_size)
+    # In a direct call, only the consistency check tells a rank which leaves the others have.
+    may_differ = program.check == "every_step" or program.adapter not in DIRECT_CALLS
+    absent = set()
+    for path in list(program.leaves)[1:]:
+        if program.missing == "on all ranks" and rng.random() < 0.4:
+            absent |= {(path, rank) for rank in ranks}
+        elif may_differ:
+            absent |= {(path, rank) for rank in ranks if rng.random() < 0.4}
+    return absent
+
+
+# The rules change the options that the manual excludes, or for which it promises nothing.
+
+
+def describe_recipe(program):
+    if program.adapter == "bare hook":  # it takes no pipeline with state
+        program.recipe = None
+    if program.recipe is None:
+        return
+    plain = dict.fromkeys(("outer", "feedback", "map", "inner", "shard", "codec", "route")) | {"reducer": "average"}
+    vars(program).update(plain | RECIPES[program.recipe])
+    if program.shard == "mesh" and program.world not in MESH_WORLDS:
+        program.world = "aabb"
+
+
+def fit_reducer(program):
+    if program.reducer == "halves":
+        program.feedback = program.map = program.inner = program.shard = program.outer = program.route = None
+    if program.reducer == "native":
+        program.feedback = None
+        if program.codec not in (None, "bf16"):
+            program.codec = "fp16"
+    if program.reducer in ("sum", "senders"):
+        program.weights = None
+        if program.map == "low_rank":
+            program.map = None
+    if program.reducer == "senders":  # its result would depend on the nodes
+        program.shard = None
+
+
+def fit_adapter(program):
+    if program.adapter in ("overlap", "hook", "bare hook"):
+        program.weights = None
+    if program.adapter == "bare hook":  # it sees DDP's buckets, and not the leaves
+        program.feedback = program.outer = program.route = program.map = program.inner = None
+        if program.codec == "topk":
+            program.codec = "sqrt8"
+
+
+def fit_stages(program):
+    if program.outer == "twice":  # a stage with state takes each leaf once
+        program.feedback = None
+        if program.map == "low_rank":
+            program.map = None
+    if program.inner in ("scale", "clamp", "upcast"):  # it would be applied to the residual again
+        program.feedback = None
+    is_lossy = program.codec is not None or program.map == "low_rank"
+    if program.feedback and not is_lossy:
+        program.codec = "int8"
+    needs_one_axis = program.route is not None or program.map == "low_rank"
+    fits_mesh = program.world in MESH_WORLDS and not needs_one_axis
+    if program.shard == "mesh" and not fits_mesh:
+        program.shard = "nodes"
+
+
+def drop_integers(program):
+    """Integers cannot be scaled, and have no gradient."""
+    is_scaled = any((program.weights, program.before, program.inner, program.after))
+    has_custom_code = program.outer in CUSTOM_TRANSFORMS or program.reducer in CUSTOM_REDUCERS
+    if is_scaled or has_custom_code or program.adapter != "simulate":
+        program.dtypes = tuple(dtype for dtype in program.dtypes if dtype != INT)
+
+
+def avoid_overflow(program):
+    """See "Overflow" and "Weighted means" in docs/limits.md."""
+    has_custom_transform = program.outer in CUSTOM_TRANSFORMS or program.inner == "upcast"
+    gets_true_values = program.is_stateful or (has_custom_transform and program.scale is None)
+    reasons = (
+        program.weights and gets_true_values,
+        CODEC_ERRORS.get(program.codec, math.inf) > 0.01,
+        program.map == "low_rank",
+        program.scale == 0.5,
+        program.reducer == "sum" and program.is_stateful,
+    )
+    if program.values == "near 65504" and any(reasons):
+        program.values = "unit"
+
+
+def add_steps(program):
+    if program.is_stateful:
+        program.step_count = max(program.step_count, 3 if program.route == "piecewise" else 2)
+
+
+RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, drop_integers, avoid_overflow, add_steps)
+
+
+@contextlib.contextmanager
+def set_up(program):
+    """Turn unexpected warnings into errors, and apply the program's size thresholds."""
+    with warnings.catch_warnings(), contextlib.ExitStack() as stack:
+        warnings.simplefilter("error")
+        for message in EXPECTED_WARNINGS:
+            warnings.filterwarnings("ignore", message)
+        if program.thresholds == "tiny":
+            for module, values in TINY_THRESHOLDS.items():
+                stack.enter_context(mock.patch.multiple(importlib.import_module(module), **values))
+        yield

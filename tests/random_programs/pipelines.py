@@ -1,0 +1,100 @@
+"""Builds the pipeline that a program's options describe."""
+
+import re
+from functools import partial
+
+import torch
+
+import ptcollect as pc
+from tests.random_programs import custom_stages
+
+BETA = 0.5
+LEAKY = {"decay": 0.75, "mix": 0.5, "keep": 0.25}
+FEEDBACK_OPTIONS = {"default": {}, "leaky": LEAKY, "bf16": {"store": "bf16"}}
+CUSTOM_CODECS = {"custom block": custom_stages.six_bits(), "custom plain": custom_stages.two_bytes()}
+REDUCERS = {
+    "average": pc.average,
+    "ring": pc.ring_reduce,
+    "all_to_all": pc.all_to_all_avg,
+    "all_gather": pc.all_gather_avg,
+    "native": pc.all_reduce,
+    "auto": pc.auto_reduce,
+    "halves": lambda axis: pc.chain(pc.reduce_scatter(axis=axis), pc.gather_shards(axis=axis)),
+    "sum": partial(pc.ring_reduce, "sum"),
+    "senders": pc.senders_avg,
+    "gathered": custom_stages.gathered_avg,
+    "same peers": custom_stages.same_peers_avg,
+    "forked": partial(custom_stages.gathered_avg, fork_depth=1),
+    "nested forks": partial(custom_stages.gathered_avg, fork_depth=2),
+    "through root": custom_stages.root_avg,
+}
+
+
+def build_pipeline(program):
+    sender = build_recipe(program) if program.recipe else build_sender(program)
+    plain = pc.ring_reduce("sum" if program.reducer == "sum" else "mean")
+    if program.route == "partition":
+        sender = pc.partition({"p1": plain, "*": sender})
+    elif program.route == "piecewise":
+        sender = pc.piecewise({0: plain, 1: sender})
+    return pc.chain(build_stage(program, program.before), sender, build_stage(program, program.after))
+
+
+def build_recipe(program):
+    """Return the recipe with its defaults, or with the program's bucket size if that is not the default one."""
+    recipe = pc.parse(program.recipe)
+    if program.buckets in (None, "8MiB"):
+        return recipe
+    text = repr(recipe)
+    if "bucketize" not in text:  # DeMo's `tiles` adds buckets of this kind
+        text = text.replace("compress(", "bucketize(chunk=4096), compress(")
+    text = re.sub(r"bucketize\((?!chunk)[^)]*\)", f"bucketize({program.buckets!r})", text)
+    return pc.parse(text.replace("bucketize(chunk", f"bucketize({program.buckets!r}, chunk"))
+
+
+def build_sender(program):
+    stages = [build_stage(program, program.outer)]
+    if program.feedback:
+        stages.append(pc.error_feedback(**FEEDBACK_OPTIONS[program.feedback]))
+    stages.append(build_stage(program, program.map))
+    if program.buckets:
+        stages.append(pc.bucketize(program.buckets))
+    stages.append(build_stage(program, program.inner))
+    if program.shard in ("nodes", "mesh"):
+        stages.append(pc.shard("local" if program.axes else None))
+    if program.codec:
+        stages.append(pc.compress(CUSTOM_CODECS.get(program.codec, program.codec)))
+    if program.shard == "codec outside":
+        stages.append(pc.shard())
+    return pc.chain(*stages, REDUCERS[program.reducer](axis="node" if program.axes else None))
+
+
+def build_stage(program, kind):
+    """Return the stage for a value of `EXTRAS`, or an empty chain for None."""
+    factories = {
+        None: pc.chain,
+        "scale": partial(pc.scale, 0.5),
+        "clamp": partial(pc.clip_by_value, program.clip_limit),
+        "norm": partial(pc.clip_by_global_norm, program.clip_limit),
+        "stateless": partial(pc.stateless, halve_tree),
+        "momentum": partial(pc.momentum, BETA),
+        "tiles": partial(pc.tiles, 4),
+        "linear": partial(pc.linear, torch.neg, torch.neg),
+        "low_rank": partial(pc.low_rank, 2),
+        "negated": custom_stages.negated,
+        "upcast": partial(custom_stages.upcast, factor=choose_upcast_factor(program)),
+        "twice": custom_stages.twice,
+        "checksummed": custom_stages.checksummed,
+        "transposed": custom_stages.transposed,
+    }
+    return factories[kind]()
+
+
+def choose_upcast_factor(program):
+    """Return a factor that overflows float16, unless a later stage depends on the scale of its input."""
+    depends_on_scale = program.codec == "fp16" or program.inner == "clamp" or program.feedback is not None
+    return 1.0 if depends_on_scale else 2.0**20
+
+
+def halve_tree(tree):
+    return {path: None if leaf is None else leaf / 2 for path, leaf in tree.items()}
