@@ -351,12 +351,11 @@ def fit_adapter(program):
 
 
 def fit_stages(program):
-    if program.outer == "twice":  # a stage with state takes each leaf once
+    # A stage with state takes each leaf once, and a stage inside it would change its residuals or factors.
+    if program.outer == "twice" or program.inner in ("scale", "clamp", "upcast"):
         program.feedback = None
         if program.map == "low_rank":
             program.map = None
-    if program.inner in ("scale", "clamp", "upcast"):  # it would be applied to the residual again
-        program.feedback = None
     is_lossy = program.codec is not None or program.map == "low_rank"
     if program.feedback and not is_lossy:
         program.codec = "int8"
