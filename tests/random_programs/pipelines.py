@@ -91,9 +91,11 @@ def build_stage(program, kind):
 
 
 def choose_upcast_factor(program):
-    """Return a factor that overflows float16, unless a later stage depends on the scale of its input."""
-    depends_on_scale = program.codec == "fp16" or program.inner == "clamp" or program.feedback is not None
-    return 1.0 if depends_on_scale else 2.0**20
+    """Return a factor that overflows float16, unless that dtype is sent or a later stage depends on the scale."""
+    has_scaled_float16 = program.scale is not None and torch.float16 in program.dtypes  # law 13
+    sends_float16 = program.codec == "fp16" or has_scaled_float16
+    depends_on_scale = program.inner == "clamp" or program.feedback is not None
+    return 1.0 if sends_float16 or depends_on_scale else 2.0**20
 
 
 def halve_tree(tree):
