@@ -1,0 +1,45 @@
+"""Runs a gradient program in `simulate`, and checks each step."""
+
+import ptcollect as pc
+from tests.random_programs.gradients import make_gradients, make_templates
+from tests.random_programs.laws import check_purity, check_strides
+from tests.random_programs.options import draw_program, set_up
+from tests.random_programs.oracle import Oracle
+from tests.random_programs.pipelines import build_pipeline
+
+# A theme that is listed twice is drawn twice as often.
+THEMES = (
+    *("any", "any", "overflow", "overflow", "residuals", "residuals", "residuals"),
+    *("widening", "recipes", "custom transforms", "custom reducers"),
+)
+
+
+def draw(name):
+    return draw_program(name, themes=THEMES)
+
+
+def check(program):
+    """Check the program, and return each step's `Simulation`."""
+    options = {
+        "loss_scale": program.scale,
+        "missing": "zeros",
+        "backend": program.backend,
+        "nodes": list(program.world),
+        "axes": program.axes,
+        # The adapters find missing gradients without the check.
+        "check": program.check if program.adapter == "simulate" else "every_step",
+    }
+    oracle, runs = Oracle(program), []
+    with set_up(program):
+        pipeline = build_pipeline(program)
+        states = [pipeline.init(make_templates(program))] * program.world_size
+        for step in program.steps:
+            inputs, originals = make_gradients(program, step), make_gradients(program, step)
+            run = pc.simulate(pipeline, inputs, states, weights=step.weights, **options)
+            for rank, results in enumerate(run.trees):
+                check_purity(inputs[rank], originals[rank], results)
+                check_strides(program, results)
+            oracle.check_step(step, originals, run.trees, run.states)
+            states = run.states
+            runs.append(run)
+    return runs
