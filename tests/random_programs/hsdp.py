@@ -122,7 +122,8 @@ def check_errors(errors, bound, subject):
 
 def bound_error(program, codec_error):
     """Return the largest error of a mean. No gradient exceeds 1 before it is weighted."""
-    eps = torch.finfo(PRECISIONS[program.precision][2]).eps
+    _, gathered_dtype, reduced_dtype = PRECISIONS[program.precision]
+    eps = torch.finfo(gathered_dtype if program.weights else reduced_dtype).eps  # weights scale the local gradients
     peak = program.pass_count * (WORLD_SIZE if program.weights else 1)
     return 4 * (eps + codec_error) * peak
 

@@ -356,6 +356,8 @@ def fit_stages(program):
         program.feedback = None
         if program.map == "low_rank":
             program.map = None
+    if program.inner and program.buckets is None:  # a map would then lead the chain, and come before the weights
+        program.buckets = "8MiB"
     is_lossy = program.codec is not None or program.map == "low_rank"
     if program.feedback and not is_lossy:
         program.codec = "int8"

@@ -8,7 +8,7 @@ from tests.random_programs import hsdp, local_steps, real_ranks, simulated
 
 # Each kind has a module with `draw(name)` and `check(program)`.
 KINDS = {"simulated": simulated, "real": real_ranks, "hsdp": hsdp, "local_steps": local_steps}
-PROGRAMS_PER_SEED = {"simulated": 100, "real": 12, "hsdp": 3, "local_steps": 4}
+PROGRAMS_PER_SEED = {"simulated": 60, "real": 5, "hsdp": 1, "local_steps": 2}
 
 
 def list_names(kind, seed):

@@ -1,11 +1,11 @@
-"""Run the random programs of fixed seeds. `make test` runs one seed, CI three, and `make test-all` ten more."""
+"""Run the random programs of fixed seeds. `make test` runs one seed, CI four, and `make test-all` ten more."""
 
 import pytest
 
 from tests.random_programs.runner import find_failure, list_names
 from tests.support.releases import needs_fsdp2
 
-pytestmark = pytest.mark.parametrize("seed", range(13))
+pytestmark = pytest.mark.parametrize("seed", range(14))
 
 
 def run_seed(kind, seed):
