@@ -95,6 +95,7 @@ OTHERS = {
     "laws/test_laws.py::test_representable_mean_has_no_intermediate_overflow": ALL,
     "package": ALL,
     "package/test_short_names.py": 4,
+    "random_programs": 1,
     "recipes": 1,
     "reducers": 1,
     "stages": 3,
