@@ -124,7 +124,6 @@ class Training:
             gradient_as_bucket_view=program.bucket_view,
             bucket_cap_mb=program.ddp_bucket_mb,
             find_unused_parameters=program.missing is not None or program.micro_batches > 1,
-            init_sync=False,
         )
 
     def install_adapter(self):
