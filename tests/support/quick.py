@@ -100,6 +100,8 @@ OTHERS = {
     "reducers": 1,
     "stages": 3,
     "support/test_selections.py": ALL,
+    "timing/test_interleavings.py": ALL,
+    "timing": 1,
     "topologies": 3,
     "transforms": 1,
     "transforms/test_bucketize.py": ALL,
