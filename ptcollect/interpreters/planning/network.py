@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -42,6 +42,22 @@ class Network:
         self.collectives: defaultdict[tuple[Any, ...], dict[int, Tensor]] = defaultdict(dict)
         self.sums: dict[tuple[Any, ...], Tensor] = {}
         self.waiting: defaultdict[tuple[Any, ...], dict[int, Wait]] = defaultdict(dict)
+        self._unmatched: defaultdict[tuple[Any, ...], deque[tuple[int, int]]] = defaultdict(deque)
+
+    def check_order(self, request: Exchange, tag: int, communicator: Hashable, me: int) -> None:
+        """Raise a PipelineError if NCCL, which ignores tags, would match a message of `request` with another task's."""
+        pairs = [(me, peer) for peer, packet in request.send.items() if packet.data.numel()]
+        pairs += [(peer, me) for peer, (_, size) in request.receive.items() if size]
+        for sender, receiver in pairs:
+            unmatched = self._unmatched[communicator, sender, receiver]  # the rank and tag of ends that came first
+            if not unmatched or unmatched[0][0] == me:
+                unmatched.append((me, tag))
+            elif unmatched.popleft()[1] != tag:
+                raise PipelineError(
+                    f"rank {sender} sends leaves in another order than rank {receiver} receives them, at "
+                    f"{request.origin}, so NCCL would mix them up; make equally many requests on all ranks, with "
+                    "comm.exchange(send={}, recv={}) where a rank has nothing to do"
+                )
 
 
 class _Waiting:

@@ -118,8 +118,8 @@ def simulate(
     Raises:
         TypeError: `trees` is not a list of trees.
         ValueError: `trees` is empty, or the lengths of the arguments do not match.
-        PipelineError: the ranks deadlock (the message lists each waiting rank, its peers and its round), or a message
-            does not have the length that its receiver expects.
+        PipelineError: the ranks deadlock (the message lists each waiting rank, its peers and its round), a message
+            does not have the length that its receiver expects, or NCCL would match it with that of another leaf.
         PtcollectError: any error that real ranks would raise; the first one that another rank's failure did not cause.
 
     >>> import torch, ptcollect as pc
@@ -217,6 +217,7 @@ class _Rank:
         self.rank = rank
         self.groups = {axis: members(cluster.shape, rank, axis) for axis in cluster.shape}
         self.traffic = Traffic()
+        self.checks_order = cluster.in_stream and not pipeline.has_symmetric_requests
         self.started: defaultdict[range, int] = defaultdict(int)
         self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
         call = CallSteps(pipeline, state, endpoint, options, AUXILIARY)
@@ -254,9 +255,12 @@ class _Rank:
         group = self.groups.get(request.about.axis) or next(iter(self.groups.values()))
         me = group.index(self.rank)
         self.traffic.count(request, me, len(group))
+        among: Sequence[int] = range(len(group))  # NCCL has a communicator for each set of ranks
         if isinstance(request, Collective):
-            request = request.as_exchange()
+            among, request = request.ranks, request.as_exchange()
         if isinstance(request, Exchange):
+            if self.checks_order and not request.control:
+                self.network.check_order(request, task.tag, (group, *among), me)
             return WaitingForMail(self.network, request, task, group, me)
         assert isinstance(request, AllReduce)  # noqa: S101  (the driver posts nothing else)
         self.started[group] += 1

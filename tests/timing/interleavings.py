@@ -1,0 +1,166 @@
+"""Runs a random program on virtual ranks in seeded orders of events, and compares each run with a direct call."""
+
+import contextlib
+import random
+from functools import partial
+from unittest import mock
+
+import optree
+import torch
+
+import ptcollect as pc
+from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.step import schedule
+from ptcollect.interpreters.step.order import Order
+from ptcollect.stages.comm import window
+from tests.random_programs import options as programs
+from tests.random_programs.gradients import make_gradients, make_templates
+from tests.random_programs.pipelines import build_pipeline
+from tests.timing.network import Network
+from tests.timing.virtual_rank import CALLERS, VirtualRank
+
+SMALL_SHAPES = ((), (0,), (3,), (7, 5), (12, 16), (60,), (4, 6, 2, 3), (257,), (16, 8))
+RARE_WORLDS = ("aaab", "aaabbb", "aabbcc", "aaaaaa")
+# Timing matters only with several ranks and several buckets.
+OPTIONS = programs.OPTIONS | {
+    "world": ("aa", "aa", "aa", "ab", "aaa", "aaa", "aab", "aaaa", "aabb", "aabb", "abab") * 3 + RARE_WORLDS,
+    "backend": ("gloo", "gloo", "nccl"),
+    "leaf_count": (3, 4, 4, 5, 6, 8),
+    "shapes": (SMALL_SHAPES, programs.EQUAL_SHAPES),
+    "buckets": (None, "512B", "512B", "512B", 1024, "8MiB"),
+    "thresholds": ("real", "tiny", "tiny"),
+    "adapter": ("attach",),
+}
+# Only on a flat group with tags can buckets overtake each other, so half of the programs run there.
+OVERTAKING = OPTIONS | {
+    "world": ("aa", "aa", "aa", "ab", "aaa"),
+    "backend": ("gloo",),
+    "leaf_count": (4, 5, 6),
+    "buckets": (None, "512B", "512B", "512B"),
+    "shard": (None,),
+    "reducer": ("average", "average", "ring", "all_to_all", "all_gather", "senders", "same peers"),
+}
+THEMES = ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers")
+OVERTAKING_THEMES = ("any", "widening", "widening", "widening", "recipes", "custom transforms")
+MIN_RUNS, MAX_RUNS = 3, 8  # of each program
+WINDOWS = (None, 1024, 4096, 16384)  # bytes
+SPEEDS = (1, 30, 1000)
+
+
+def draw_program(name):
+    if random.Random(f"options of {name}").random() < 0.5:
+        return programs.draw_program(name, OVERTAKING, OVERTAKING_THEMES)
+    return programs.draw_program(name, OPTIONS, THEMES)
+
+
+@contextlib.contextmanager
+def shrink_window(size):
+    """Make a window of `size` bytes limit the tiny buckets, as the real one limits real buckets."""
+    if size is None:
+        yield
+        return
+    limits = {"MIN_SIZE": size // 64, "UNKNOWN_SIZE": size // 4, "NODE_LIMIT": size // 8, "_MANY_BUCKETS": 4}
+    with mock.patch.multiple(schedule, **limits), mock.patch.multiple(window, MIN_WINDOW=size, _RATE=0):
+        yield
+
+
+def check_program(program):
+    """Check several runs of `program`, and return the number of interleavings: one for each call."""
+    with programs.set_up(program), torch.no_grad():
+        pipeline = build_pipeline(program)
+        expected = call_directly(program, pipeline)
+        orders = []
+        # Programs whose buckets may overtake each other have the most interleavings that differ.
+        while len(orders) < (MAX_RUNS if Order.BY_TAG in orders else MIN_RUNS):
+            rng = random.Random(f"{program.name}:{len(orders)}")
+            with shrink_window(rng.choice(WINDOWS)):
+                orders.append(check_run(program, pipeline, expected, rng))
+    return len(orders) * len(program.steps)
+
+
+def call_directly(program, pipeline):
+    """Return the `Simulation` of each step."""
+    options = {"axes": program.axes, "nodes": list(program.world), "backend": program.backend}
+    options |= {"loss_scale": program.scale, "missing": "zeros"}
+    states, simulations = [pipeline.init(make_templates(program))] * program.world_size, []
+    for step in program.steps:
+        simulations.append(
+            pc.simulate(pipeline, make_gradients(program, step), states, weights=step.weights, **options)
+        )
+        states = simulations[-1].states
+    return simulations
+
+
+def check_run(program, pipeline, expected, rng):
+    """Run all steps of `program` with one transport and one caller, and return the scheduler's order."""
+    transport = "nccl" if program.backend == "nccl" else rng.choice(("gloo", "gloo", "sockets"))
+    network, caller = Network(transport), rng.choice([*CALLERS, *CALLERS[1:]])
+    shape = program.axes or {None: program.world_size}
+    cluster = Cluster("timing", pipeline, shape, list(program.world), program.backend, None)
+    ranks = [
+        VirtualRank(rank, cluster, network, pipeline, make_templates(program), caller) for rank in range(cluster.size)
+    ]
+    is_certain = caller == "DDP hook" and not program.missing
+    check = "every_step" if caller == "direct call" else program.check
+    backward_orders = draw_backward_orders(rng, list(program.leaves), len(ranks))
+    for index, (step, simulation) in enumerate(zip(program.steps, expected, strict=True)):
+        for rank, gradients in zip(ranks, make_gradients(program, step), strict=True):
+            weight = None if step.weights is None else step.weights[rank.rank]
+            options = {"loss_scale": program.scale, "missing": "zeros", "weight": weight, "check": check}
+            rank.begin_call(gradients, backward_orders[rank.rank], options, is_certain=is_certain)
+        where = f"step {index}, {caller} on {transport}, {ranks[0].order}"
+        try:
+            interleave(ranks, network, rng)
+            for rank in ranks:
+                compare(rank.state, simulation.states[rank.rank], f"rank {rank.rank}'s state")
+                compare(rank.result, simulation.trees[rank.rank], f"rank {rank.rank}'s result")
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n({where})") from None
+        finally:
+            for rank in ranks:
+                rank.steps.close()
+    return ranks[0].order
+
+
+def draw_backward_orders(rng, paths, world_size):
+    """Return the order in which each rank's backward pass produces the gradients."""
+    kind = rng.choice(("reverse", "shuffled", "shuffled", "different"))
+    if kind == "different":
+        return [rng.sample(paths, len(paths)) for _ in range(world_size)]
+    return [paths[::-1] if kind == "reverse" else rng.sample(paths, len(paths))] * world_size
+
+
+def interleave(ranks, network, rng):
+    """Run the ranks' calls to their end. Threads and links take turns at speeds that differ widely, and change."""
+    speeds = {}
+    while True:
+        events = [(("call", rank.rank), rank.resume) for rank in ranks if rank.can_resume]
+        events += [(("backward", rank.rank), rank.produce_gradient) for rank in ranks if rank.undelivered]
+        events += [(("link", each.sender), partial(network.deliver, each)) for each in network.list_ready_channels()]
+        if not events:
+            break
+        if rng.random() < 0.03:
+            speeds.clear()
+        for actor, _ in events:
+            if actor not in speeds:
+                speeds[actor] = rng.choice(SPEEDS)
+        ((_, run_event),) = rng.choices(events, [speeds[actor] for actor, _ in events])
+        run_event()
+    waits = [f"rank {rank.rank} waits for {rank.awaited}" for rank in ranks if rank.result is None]
+    assert not waits, "\n".join(["deadlock", *waits])
+    assert not network.list_unmatched(), f"messages without a receiver: {network.list_unmatched()}"
+
+
+def compare(got, expected, what):
+    got, expected = (dict(zip(*optree.tree_flatten_with_path(each)[:2], strict=True)) for each in (got, expected))
+    assert got.keys() == expected.keys(), f"{what} has the entries {list(got)}, and not {list(expected)}"
+    for path, value in expected.items():
+        assert have_same_bits(got[path], value), f"{what} differs from the direct call's at {path}"
+
+
+def have_same_bits(first, second):
+    if not isinstance(second, torch.Tensor):
+        return first == second
+    if first.dtype != second.dtype or first.shape != second.shape:
+        return False
+    return torch.equal(first, second) or bool(((first == second) | (first.isnan() & second.isnan())).all())

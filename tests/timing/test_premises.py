@@ -1,0 +1,227 @@
+"""The premises of the scheduler's orders hold by construction, or a breach is reported."""
+
+import itertools
+import random
+import time
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.runtime.driver import Driver
+from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.order import Order, choose_order
+from ptcollect.interpreters.step.tags import compute_tag
+from ptcollect.interpreters.step.usage import Usage
+from ptcollect.stages.comm.requests import About, Arrival, Exchange, Fork
+from tests.random_programs.custom_stages import average_part, list_peers
+from tests.support.ranks import on_ranks
+from tests.timing.interleavings import interleave
+from tests.timing.network import Network
+from tests.timing.virtual_rank import VirtualRank
+
+
+def run_during_backward(pipeline, sizes, world_size, seed=0):
+    """Return each virtual rank's means of leaves with these `sizes`. Leaf i holds i + 10 * rank."""
+    rng, network = random.Random(seed), Network("gloo")
+    cluster = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None)
+    templates = {f"p{index}": torch.zeros(size) for index, size in enumerate(sizes)}
+    ranks = [VirtualRank(rank, cluster, network, pipeline, templates, "DDP hook") for rank in range(world_size)]
+    for rank in ranks:
+        gradients = {path: leaf + index + 10 * rank.rank for index, (path, leaf) in enumerate(templates.items())}
+        rank.begin_call(gradients, rng.sample(list(templates), len(sizes)), {}, is_certain=True)
+    try:
+        interleave(ranks, network, rng)
+    finally:
+        for rank in ranks:
+            rank.steps.close()
+    return [[leaf.unique().item() for leaf in rank.result.values()] for rank in ranks]
+
+
+# Tags.
+
+
+def test_each_position_in_a_tree_of_forks_has_its_own_tag():
+    indices = (0, 1, 7, 8, 9, 63, 64, 72, 4096)
+    positions = [each for depth in range(4) for each in itertools.product(indices, repeat=depth)]
+    assert len(set(map(compute_tag, positions))) == len(positions)
+
+
+@pc.reducer(same_peers=True)
+async def halving_avg(x, comm, *, depth=0):
+    return await average_part(x, comm, 0, depth)
+
+
+@pytest.mark.parametrize("depth", [1, 3, 6])
+def test_forks_of_any_depth_give_the_mean_in_any_order_of_events(depth):
+    for seed in range(3):
+        assert run_during_backward(halving_avg(depth), [64] * 3, 2, seed) == [[5.0, 6.0, 7.0]] * 2
+
+
+@on_ranks(2)
+def test_forks_that_are_too_deep_for_the_tags_of_gloo_give_the_mean(rank, n):
+    leaves = [torch.arange(256.0) + 10 * rank] * 2
+    assert torch.equal(halving_avg(8)(leaves)[1], torch.arange(256.0) + 5)
+
+
+def test_a_fork_on_one_rank_alone_does_not_change_the_tags_of_later_ones():
+    async def do_nothing():
+        pass
+
+    @pc.reducer
+    async def prepared_avg(x, comm):
+        if comm.rank == 0:
+            await comm.fork([do_nothing(), do_nothing()])
+        return await average_part(x, comm, 0, 1)
+
+    trees = [[torch.full((4,), 2.0 * rank), torch.full((4,), 4.0 * rank)] for rank in range(2)]
+    assert [leaf[0].item() for leaf in pc.simulate(prepared_avg(), trees).trees[0]] == [1.0, 2.0]
+
+
+@on_ranks(2)
+def test_buckets_that_a_stage_widens_are_not_swapped_on_a_slower_rank(rank, n):
+    forward = [4, 5, 6, 7, 0, 1, 2, 3, 8, 9, 10, 11]
+    model = torch.nn.ParameterList(torch.zeros(1024, dtype=torch.float16) for _ in forward)
+    for param in model:
+        param.register_hook(lambda _: time.sleep(0.1 if rank else 0.025))
+    pipeline = pc.chain(pc.bucketize("8KiB"), pc.clip_by_value(1000.0), pc.ring_reduce())
+    handle = pc.attach(pipeline, model, weight=lambda: 1)
+    sum(model[i].float().sum() * (i + 100 * rank) for i in forward).backward()
+    handle.remove()
+    assert [param.grad[-1].item() for param in model] == [i + 50.0 for i in range(12)]
+
+
+# The same peers.
+
+
+@pytest.mark.parametrize(
+    ("text", "world_size", "may_overtake"),
+    [
+        ("dense", 2, True),
+        ("dense", 3, False),  # a ring for large buckets, and an all-to-all for small ones
+        ("dense", 8, False),
+        ("dense", 9, True),
+        ("sqrt8", 4, True),
+        ("chain(shard(), compress('bf16'), average())", 4, True),
+        ("chain(compress('bf16'), piecewise({0: average(), 9: ring_reduce()}))", 4, True),
+        ("chain(ring_reduce(), all_reduce())", 4, True),
+        ("bucketize()(chain(ring_reduce(), all_to_all_avg()))", 4, False),
+        ("all_reduce()", 2, False),
+    ],
+)
+def test_buckets_overtake_only_if_all_have_the_same_peers(text, world_size, may_overtake):
+    pipeline = pc.parse(text)
+    endpoint = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None).make_endpoint(0, "rank 0", [])
+    assert (choose_order(pipeline, endpoint) is Order.BY_TAG) == may_overtake
+
+
+def test_a_custom_pipeline_may_all_reduce_during_backward():
+    class leafwise_mean(pc.Pipeline):
+        sends = leafwise = consensus = True
+        axis = None
+
+        async def apply(self, tree, state, context):
+            return {path: await context.all_reduce(leaf / context.size) for path, leaf in tree.items()}, state
+
+    for seed in range(5):
+        assert run_during_backward(leafwise_mean(), [4] * 3, 2, seed) == [[5.0, 6.0, 7.0]] * 2
+
+
+def test_an_all_reduce_under_the_same_peers_declaration_raises():
+    @pc.reducer(same_peers=True)
+    async def summed(x, comm):
+        return await comm.all_reduce(x / comm.size)
+
+    with pytest.raises(pc.PipelineError, match=r"summed \(.*test_premises.py.*makes an all-reduce.*remove same_peers"):
+        run_during_backward(summed(), [4, 4], 2)
+
+
+def test_peers_that_change_under_the_same_peers_declaration_warn():
+    @pc.reducer(same_peers=True)
+    async def one_peer_at_a_time(x, comm):
+        total = x.clone()
+        for distance in range(1, comm.size):
+            target, source = (comm.rank + distance) % comm.size, (comm.rank - distance) % comm.size
+            total += comm.decode((await comm.exchange(send={target: comm.encode(x)}, recv={source: len(x)}))[source])
+        return total / comm.size
+
+    with pytest.warns(RuntimeWarning, match=r"changes its peers within a call.*one_peer_at_a_time.*remove same_peers"):
+        assert run_during_backward(one_peer_at_a_time(), [4, 4], 3) == [[10.0, 11.0]] * 3
+
+
+# A waiting rank still starts the buckets that become ready.
+
+
+def test_a_bucket_starts_if_the_last_gradient_arrives_just_after_the_scheduler_has_looked_for_it():
+    class LateArrivals(Arrivals):
+        def there(self, paths):
+            answer = super().there(paths)
+            if "first" in started and not answer:
+                self.deliver_one("second", torch.zeros(1))
+            return answer
+
+    class WaitForSecond(Transfer):
+        """A transfer whose peer is waiting for the second bucket."""
+
+        def __init__(self):
+            pass
+
+        def __str__(self):
+            return "a transfer"
+
+        def is_done(self):
+            return "second" in started
+
+        def wait(self):
+            deadline = time.monotonic() + 20
+            while not self.is_done():
+                assert time.monotonic() < deadline, "the second bucket never starts"
+                time.sleep(0.001)
+
+        def result(self):
+            return {}
+
+    def post(request, task):
+        if isinstance(request, Arrival):
+            return FromBackward(request, timedelta(seconds=20))
+        started.append(request.about.leaf)
+        return WaitForSecond()
+
+    async def send_bucket(path):
+        await Arrival(About(), arrivals, [path])
+        await Exchange(About(leaf=path), {}, {}, torch.device("cpu"), {}, control=False)
+
+    async def send_both():
+        await Fork(About(), [send_bucket("first"), send_bucket("second")])
+
+    started, like = [], dict.fromkeys(["first", "second"], torch.zeros(1))
+    arrivals = LateArrivals(like, Usage(frozenset(like)), certain=True)
+    arrivals.deliver_one("first", torch.zeros(1))
+    driver = Driver(SimpleNamespace(waits=0))
+    try:
+        list(driver.run(send_both(), post, Order.BY_TAG, arrivals))
+    finally:
+        driver.stop(5)
+    assert started == ["first", "second"]
+
+
+# The same order of messages on NCCL.
+
+
+def test_simulate_reports_messages_that_nccl_would_match_with_another_leaf():
+    @pc.reducer
+    async def hesitant_avg(x, comm):
+        if comm.rank == 0 and comm.about.leaf == "a":
+            await comm.exchange(send={}, recv={})
+        (peer,) = list_peers(comm)
+        packets = await comm.exchange(send={peer: comm.encode(x)}, recv={peer: len(x)})
+        return (x + comm.decode(packets[peer])) / 2
+
+    trees = [{"a": torch.tensor([2.0 * rank]), "b": torch.tensor([4.0 * rank])} for rank in range(2)]
+    assert pc.simulate(hesitant_avg(), trees).trees[0] == {"a": 1.0, "b": 2.0}
+    with pytest.raises(pc.PipelineError, match=r"in another order.*NCCL would mix them up; make equally many requests"):
+        pc.simulate(hesitant_avg(), trees, backend="nccl")
