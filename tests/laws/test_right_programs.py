@@ -196,6 +196,8 @@ ROWS = [
     ),
     Row(pipelines.share_a_scale_inside_shard, ["gets flat parts"], "This is harmless if it undoes", ranks=4),
     Row(pipelines.average_over_unequal_nodes, ["expected nodes of equal size", "ptcollect uses gloo"], ranks=4),
+    Row(pipelines.keep_the_peers_of_a_custom_reducer, ["changes its peers within a call"], ranks=3),
+    Row(pipelines.check_a_reducer_that_reads_packets, ["reads the bytes of a packet"], "This is harmless if it never"),
     Row(pipelines.return_a_new_state_from_a_stage, ["modifies its state in place"]),
     Row(
         pipelines.read_the_step_only_to_log_it, ["reads context.step"], "This is harmless if its result does not depend"

@@ -8,6 +8,7 @@ import json
 import pkgutil
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ import ptcollect as pc
 from tests.support.pages import DOCS
 
 SNAPSHOT = Path(__file__).with_name("public_api.json")
+INHERITED = Path(__file__).with_name("inherited_names.json")
 DEPRECATED = ["as_fsdp_hook", "rank_local", "from_rank_local", "topologies.Part", "topologies.Turn"]
 MEMBERS = {
     "Pipeline": "init update start __call__ begin apply quiet communicates consensus stateful works_on",
@@ -110,6 +112,18 @@ def test_a_stage_lists_its_public_members_and_at_most_thirty_names():
         assert len([name for name in dir(stage) if not name.startswith("_")]) <= 30
         assert stage.is_builtin
         assert "is_builtin" not in dir(stage)
+
+
+def test_a_mock_of_a_pipeline_has_the_names_that_programs_log():
+    mocked = mock.Mock(spec=pc.parse("int8"))
+    assert all(hasattr(mocked, name) for name in ("name", "period", "state_names"))
+
+
+@pytest.mark.parametrize("kind", [pc.Transform, pc.Pipeline, pc.Codec, pc.codecs.BlockCodec])
+def test_the_classes_that_users_subclass_gain_no_name_that_an_option_could_have(kind):
+    known = json.loads(INHERITED.read_text())[kind.__name__].split()
+    added = {name for name in list_members(kind) if not name.startswith("_")}.difference(known)
+    assert not added, f"a user's subclass may have such a member; add an underscore, or list it in {INHERITED.name}"
 
 
 def test_a_custom_stage_lists_what_its_class_adds():

@@ -105,3 +105,11 @@ def test_invalid_size_threshold_raises(option):
         pc.auto_reduce(**{option: "lots"})
     with pytest.raises(ValueError, match="positive size or 0, got -1"):
         pc.auto_reduce(**{option: -1})
+
+
+@pytest.mark.parametrize("n", [2, 3, 4])
+def test_ranks_get_the_same_bits_from_float16_under_any_loss_scale(n):
+    grads = list(torch.randn(n, 1000, generator=torch.Generator().manual_seed(0)))
+    first, *others = pc.simulate(pc.chain(pc.compress("fp16"), pc.auto_reduce()), grads, loss_scale=1000.0).trees
+    assert all(torch.equal(first, other) for other in others)
+    torch.testing.assert_close(first, sum(grads) / n, rtol=0, atol=4e-3)

@@ -332,3 +332,17 @@ def test_a_subclass_of_a_built_in_transform_must_keep_the_shapes():
         pc.sync_grads(subclass_bucketize(torch.mean), model)
     pc.sync_grads(subclass_bucketize(lambda leaf: 2 * leaf.double()), model)  # writing the gradient casts it back
     assert model.weight.grad.tolist() == [[0.0, 2.0, 4.0]]
+
+
+def test_a_transform_may_have_an_option_named_is_symmetric():
+    @dataclass(frozen=True, repr=False)
+    class limit(pc.Transform):
+        is_symmetric: bool = True
+        consensus = leafwise = True
+
+        async def update(self, inner, tree, state, context):
+            clamped = {path: leaf.clamp(-1 if self.is_symmetric else 0, 1) for path, leaf in tree.items()}
+            result, inner_state = await inner.apply(clamped, state["inner"], context)
+            return result, {"inner": inner_state}
+
+    assert pc.simulate(pc.chain(limit(), pc.average()), [torch.tensor(-3.0), torch.tensor(0.0)]).trees[0] == -0.5

@@ -42,6 +42,40 @@ def reorder_leaves_alike_on_all_ranks(rank, n):
     _check_mean(pc.chain(largest_first(), concatenate(), pc.average()), rank, n)
 
 
+def keep_the_peers_of_a_custom_reducer(rank, n):
+    @pc.reducer(same_peers=True, consensus=False)
+    async def passed_around(x, comm):
+        left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
+        total, packet = x.clone(), comm.encode(x)
+        for _ in range(comm.size - 1):
+            packet = (await comm.exchange(send={right: packet}, recv={left: len(x)}))[left]
+            total += comm.decode(packet)
+        return total / comm.size
+
+    trees = [_draw_tree(each) for each in range(n)]
+    model = torch.nn.ParameterDict(_draw_tree(0))
+    handle = pc.overlap(pc.chain(passed_around(), pc.all_reduce()), model)  # a later reducer may have other peers
+    for _ in range(2):
+        model.zero_grad()
+        with handle.no_sync():
+            sum((model[path] * leaf).sum() for path, leaf in trees[rank].items()).backward()
+        sum((model[path] * leaf).sum() for path, leaf in trees[rank].items()).backward()
+        handle.wait()
+        assert_close(model["b"].grad, 2 * sum(tree["b"] for tree in trees) / n)
+    handle.remove()
+
+
+def check_a_reducer_that_reads_packets(rank, n):
+    @pc.reducer
+    async def gathered_halves(x, comm):
+        data = await comm.all_gather(comm.encode(x).data)
+        return data.view(comm.codec.dtype).view(comm.size, -1).to(x.dtype).mean(0)
+
+    pipeline = pc.chain(pc.compress("bf16"), gathered_halves())
+    check_pipeline(pipeline, like=_draw_tree(0), steps=1)
+    _check_mean(pipeline, rank, n, atol=0.02)
+
+
 def share_a_scale_inside_shard(rank, n):
     @pc.transform(consensus=True, leafwise=True)
     async def shared_scale(tree, reduce, context):
