@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import math
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -56,6 +58,9 @@ class ChunkedTopK(Placing):
 
     name = "topk"
     max_encodings = 2
+    _is_cacheable = property(attrgetter("codec._is_cacheable"))
+    _sums_blocks = False
+    _piece_unit = 0
     ratio: float
     chunk: int
     values: str | Codec | None = field(default=None, metadata=OPAQUE)
@@ -81,6 +86,26 @@ class ChunkedTopK(Placing):
     def draws(self) -> bool:  # type: ignore[override]
         """Whether the codec for the selected values is stochastic."""
         return self.codec.draws
+
+    @property
+    def scale_shared_by(self) -> str | None:  # type: ignore[override]
+        """``"block"``, meaning a chunk, if the values have blocks that can be fitted to it; ``"leaf"`` as they do."""
+        if self.codec._has_block_layout and self.codec._is_resizable:
+            return "block"
+        return "leaf" if self.codec.scale_shared_by == "leaf" else None
+
+    @property
+    def _scale_span(self) -> int:
+        return self.chunk if self.scale_shared_by == "block" else 0
+
+    def _confine_scales(self, unit: int) -> Codec:
+        chunked = replace(self, chunk=math.gcd(self.chunk, unit)) if unit % self.chunk else self
+        values = chunked.codec._confine_scales(chunked.kept)
+        return chunked if values is chunked.codec else replace(chunked, values=values)
+
+    def _list_sections(self, width: int) -> list[int]:
+        (part,) = self.parts(width)
+        return [*(part.rows * size for size in part.sizes), *self.codec._list_sections(part.rows * part.kept)]
 
     def scaled(self, scale: float) -> Codec:
         values = self.codec.scaled(scale)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
@@ -13,6 +14,7 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Codec, Key, Placing
 from ptcollect.codecs.names import read
+from ptcollect.codecs.stacks import fit_codec
 from ptcollect.foundation.value import whole_number
 
 
@@ -58,10 +60,36 @@ class _Rotated(Placing):
     draws = property(attrgetter("codec.draws"))
     max_encodings = property(attrgetter("codec.max_encodings"))
     needs_feedback = property(attrgetter("codec.needs_feedback"))
+    _is_resizable = property(attrgetter("codec._is_resizable"))
+    _is_cacheable = property(attrgetter("codec._is_cacheable"))
+    _sums_blocks = False
+    _piece_unit = 0
     codec: Codec
     block: int = 64
     width: int | None = field(default=None, repr=False)
     """If given, the tensor consists of rows of this width, and each is rotated by itself; see `fit_codec`."""
+
+    @property
+    def scale_shared_by(self) -> str | None:  # type: ignore[override]
+        """That of the inner codec, except that the rotation combines elements even if they have no scale."""
+        return None if self.codec.scale_shared_by == "none" else self.codec.scale_shared_by
+
+    @property
+    def _scale_span(self) -> int:
+        return math.lcm(self.block, self.codec._scale_span)
+
+    def _confine_scales(self, unit: int) -> Codec:
+        inner = self.codec._confine_scales(unit)
+        return self if inner is self.codec and unit == self.width else replace(self, codec=inner, width=unit)
+
+    def _fit_rows(self, width: int) -> tuple[Codec, int]:
+        inner, width = fit_codec(self.codec, width)
+        if self.width is not None and width % self.width:  # `_confine_scales` has set it
+            return self._fit_rows(width + -width % self.width)
+        return replace(self, codec=inner, width=self.width or width), width
+
+    def _list_sections(self, width: int) -> list[int]:
+        return self.codec._list_sections(width)
 
     def scaled(self, scale: float) -> Codec:
         return replace(self, codec=self.codec.scaled(scale))

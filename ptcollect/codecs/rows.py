@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from dataclasses import replace
 
 import torch
@@ -10,8 +9,7 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.blocks import BlockCodec
-from ptcollect.codecs.cast import Cast
-from ptcollect.codecs.codec import Codec, Key
+from ptcollect.codecs.codec import Codec, Key, cache_by_codec
 from ptcollect.codecs.selection import select_largest
 from ptcollect.codecs.sparse import _TopK, largest
 from ptcollect.foundation.leaves.finite import all_finite
@@ -22,10 +20,12 @@ _MIN_SELECTED = 256  # elements; from here on, one selection per row is faster t
 
 
 def can_round_rows(codec: Codec) -> bool:
-    """Return whether `round_rows` supports `codec`. Custom subclasses are excluded: they may override any method."""
-    if codec.draws or not codec.is_builtin:
+    """Return whether `round_rows` supports `codec`."""
+    if codec.draws:
         return False
-    return can_round_rows(codec.values) if isinstance(codec, _TopK) else isinstance(codec, (BlockCodec, Cast))
+    if isinstance(codec, _TopK):
+        return can_round_rows(codec.values)
+    return codec.scale_shared_by == "none" or (codec._has_block_layout and codec._is_resizable)
 
 
 def round_rows(codec: Codec, rows: Tensor, out: Tensor) -> Tensor:
@@ -41,9 +41,9 @@ def round_rows(codec: Codec, rows: Tensor, out: Tensor) -> Tensor:
     return out
 
 
-@functools.lru_cache(maxsize=64)
+@cache_by_codec
 def _resize_blocks(codec: Codec, block: int) -> Codec:
-    return replace(codec, block=block)  # type: ignore[call-arg]  # all block codecs have it
+    return replace(codec, block=block)  # type: ignore[call-arg]  # it is resizable
 
 
 def _round_flat(codec: Codec, rows: Tensor, out: Tensor) -> None:

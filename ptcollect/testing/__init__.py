@@ -37,8 +37,9 @@ def check_pipeline(
 
     It checks purity, determinism, exact resume from a checkpoint and resume at another world size, that NaN propagates
     and leaves the state unchanged, that error feedback loses nothing, and that `vmap` agrees with `simulate`. It also
-    tests what custom stages declare, such as `consensus`, `merges`, `uses_step`, `leafwise`, `elementwise`, `averages`
-    and `transpose`. It cannot know what the pipeline is meant to compute.
+    tests what custom stages declare, such as `consensus`, `merges`, `uses_step`, `leafwise`, `elementwise`, `averages`,
+    `pointwise` and `transpose`, and a codec's `draws` and `scale_shared_by`. It warns if leaves share the scale of a
+    codec that does not declare it. It cannot know what the pipeline is meant to compute.
 
     Args:
         pipeline: a complete pipeline or its text, with the custom stage or codec where you will use it.

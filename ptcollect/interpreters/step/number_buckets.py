@@ -14,28 +14,17 @@ from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.wire import BucketSpec, Streamed, Wire
 from ptcollect.stages.pipeline import Pipeline
 
-_ELEMENTWISE = (
-    "all_gather_avg",
-    "all_reduce",
-    "all_to_all_avg",
-    "auto_reduce",
-    "average",
-    "gather_avg",
-    "median_avg",
-    "ring_reduce",
-    "trimmed_mean",
-)
-
 
 def bucket_numbers(pipeline: Pipeline, numbers: Collection[str], wire: Wire) -> Wire:
     """Return a copy of the send settings `wire` that packs the Python scalars `numbers` into one bucket per dtype.
 
-    `wire` is unchanged unless `pipeline` is a built-in, elementwise reducer.
+    `wire` is unchanged unless `pipeline` is a reducer that declares that it treats each element alone.
     """
-    if not isinstance(pipeline, Reducer) or pipeline.runs_user_code:
+    if not isinstance(pipeline, Reducer) or pipeline.gossips or pipeline.result == "unweighted":
         return wire
-    if not (pipeline.selects or pipeline.name in _ELEMENTWISE):
-        return wire  # such as `capped_avg`, whose result depends on the buckets
+    factory = pipeline.factory
+    if not (factory.pointwise or factory.on_chunks or factory.formula):
+        return wire  # its result may depend on the buckets
     return replace(wire, bucketize=partial(_plan_buckets, numbers=numbers))
 
 
