@@ -46,9 +46,10 @@ def test_padding_costs_few_bytes_and_no_precision(name):
     assert stack_error < 1.01 * plain_error
 
 
-def test_custom_block_codec_is_encoded_row_by_row_without_padding():
+def test_a_block_codec_that_overrides_its_packet_is_encoded_row_by_row():
     class custom(type(C.int8())):
-        pass
+        def encode(self, x, key):
+            return super().encode(x, key)
 
     stack_codec, width = fit_codec(custom(), 77)
     rows = torch.randn(3, 77)

@@ -195,6 +195,12 @@ ROWS = [
         "This is harmless if the order is the same on all",
     ),
     Row(pipelines.share_a_scale_inside_shard, ["gets flat parts"], "This is harmless if it undoes", ranks=4),
+    Row(pipelines.check_an_undeclared_cast_in_buckets, ["several leaves share a scale"]),
+    Row(
+        pipelines.check_a_codec_for_whole_buckets,
+        ["several leaves share a scale"],
+        "This is harmless if the codec is meant for whole buckets",
+    ),
     Row(pipelines.average_over_unequal_nodes, ["expected nodes of equal size", "ptcollect uses gloo"], ranks=4),
     Row(pipelines.return_a_new_state_from_a_stage, ["modifies its state in place"]),
     Row(

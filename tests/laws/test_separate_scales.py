@@ -97,8 +97,9 @@ def test_topk_chunks_do_not_span_leaves_within_a_bucket(values, reducer):
     assert pc.simulate(pipeline, [draw(0, 0, 1.0)] * 3).rounds[0] <= 2
 
 
-def test_a_custom_reducer_gets_an_unpadded_bucket():
-    @pc.reducer
+@pytest.mark.parametrize("averages", [False, "unweighted"])
+def test_a_custom_reducer_that_is_no_plain_mean_gets_an_unpadded_bucket(averages):
+    @pc.reducer(averages=averages)
     async def count_elements(x, comm):
         return torch.full_like(x, x.numel())
 

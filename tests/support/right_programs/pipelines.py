@@ -11,6 +11,7 @@ from torch.testing import assert_close
 import ptcollect as pc
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.testing import check_pipeline
+from tests.support.copied_stages import e5m2, one_scale
 from tests.support.nodes import connect_nodes
 
 
@@ -40,6 +41,16 @@ def reorder_leaves_alike_on_all_ranks(rank, n):
         return {path: part.view_as(leaf) for (path, leaf), part in zip(tree.items(), parts, strict=True)}
 
     _check_mean(pc.chain(largest_first(), concatenate(), pc.average()), rank, n)
+
+
+def check_an_undeclared_cast_in_buckets(rank, n):
+    check_pipeline(pc.chain(pc.bucketize(), pc.compress(e5m2()), pc.average()), steps=1)
+
+
+def check_a_codec_for_whole_buckets(rank, n):
+    pipeline = pc.chain(pc.bucketize(), pc.compress(one_scale()), pc.all_gather_avg())
+    check_pipeline(pipeline, steps=1)
+    _check_mean(pipeline, rank, n, atol=0.03)
 
 
 def share_a_scale_inside_shard(rank, n):
