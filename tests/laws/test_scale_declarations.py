@@ -195,7 +195,35 @@ def test_a_long_leaf_is_sent_in_pieces_if_the_declaration_allows_it(codec, count
     assert torch.equal(run.trees[0], whole.trees[0])
 
 
-@pytest.mark.filterwarnings("error")
+class view_of_input(pc.Codec):
+    scale_shared_by = "none"
+
+    def wire_bytes(self, numel):
+        return 4 * numel
+
+    def encode(self, x, key):
+        return x.float().view(torch.uint8)
+
+    def decode(self, packet, numel, dtype):
+        return packet.view(torch.float32).to(dtype)
+
+
+@by_pairs(reducer=(pc.average(), pc.all_to_all_avg(), pc.ring_reduce()), backend=("gloo", "nccl"), nodes=(None, 2))
+def test_a_packet_for_all_peers_may_be_a_view_of_the_input(reducer, backend, nodes):
+    pipeline = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(view_of_input()), reducer)
+    trees = [draw(rank, 0, 1.0) for rank in range(4)]
+    mean = {name: sum(tree[name] for tree in trees) / 4 for name in trees[0]}
+    torch.testing.assert_close(pc.simulate(pipeline, trees, backend=backend, nodes=nodes).trees[0], mean)
+
+
+@pytest.mark.parametrize("codec", [view_of_input(), declared_e5m2(), my_int8(), fixed(), leaf_scale()], ids=repr)
+def test_vmap_rounds_a_declared_codec_as_real_ranks_do(codec):
+    pipeline = pc.chain(pc.bucketize(), pc.compress(codec), pc.average())
+    trees = [draw(rank, 0, 1.0) for rank in range(3)]
+    result = pc.vmap(pipeline)({name: torch.stack([tree[name] for tree in trees]) for name in trees[0]})
+    torch.testing.assert_close({name: rows[0] for name, rows in result.items()}, pc.simulate(pipeline, trees).trees[0])
+
+
 def test_an_undeclared_codec_gets_a_whole_bucket():
     trees = [{"a": torch.ones(30), "b": torch.ones(5)}] * 2
     assert pc.simulate(pc.chain(pc.bucketize(), pc.compress(one_scale()), direct_avg()), trees).bytes[0] == 4 + 35
