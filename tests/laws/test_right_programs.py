@@ -195,6 +195,12 @@ ROWS = [
         "This is harmless if the order is the same on all",
     ),
     Row(pipelines.share_a_scale_inside_shard, ["gets flat parts"], "This is harmless if it undoes", ranks=4),
+    Row(pipelines.check_an_undeclared_cast_in_buckets, ["several leaves share a scale"]),
+    Row(
+        pipelines.check_a_codec_for_whole_buckets,
+        ["several leaves share a scale"],
+        "This is harmless if the codec is meant for whole buckets",
+    ),
     Row(pipelines.average_over_unequal_nodes, ["expected nodes of equal size", "ptcollect uses gloo"], ranks=4),
     Row(pipelines.keep_the_peers_of_a_custom_reducer, ["changes its peers within a call"], ranks=3),
     Row(pipelines.check_a_reducer_that_reads_packets, ["reads the bytes of a packet"], "This is harmless if it never"),
