@@ -48,6 +48,12 @@ OTHER_VALUES = "This is harmless if they are other values, such as an optimizer'
 needs_shards = needs_torch("2.9", "pipelines between FSDP2's shards")
 
 ROWS = [
+    Row(pipelines.plan_with_the_speed_of_each_codec, ["codec_speed has no entry"]),
+    Row(
+        pipelines.plan_without_the_speed_of_a_fast_cast,
+        ["codec_speed has no entry"],
+        "This is harmless if that time is negligible",
+    ),
     Row(existing_jobs.all_reduce_updates_in_the_optimizer, [ALL_REDUCE]),
     Row(existing_jobs.average_the_weights_with_torchs_averager, [ALL_REDUCE]),
     Row(existing_jobs.all_reduce_metrics, [ALL_REDUCE]),

@@ -128,8 +128,8 @@ def plan(
         codec_speed: elements per second that each codec encodes and decodes, as in ``{"int8": (2e9, 3e9)}``; or a JSON
             file with such a mapping, or one written by ``python -m ptcollect bench --json``. Other valid keys are
             dtypes such as ``"float32"`` (summing uncompressed data), ``"copy"`` (passes over new memory, as in
-            packing), and `low_rank`'s ``"multiply"`` and ``"orthonormal"``. Unlisted work takes no time; by default,
-            all work is unlisted.
+            packing), and `low_rank`'s ``"multiply"`` and ``"orthonormal"``. A custom codec's key is its name or its
+            ``repr``. Unlisted work takes no time, and an unlisted codec causes a warning. None: no work takes time.
         step: the step to plan, as for `piecewise`. None: the first; for a pipeline that starts with local steps, such
             as `diloco`, the sum over one whole round.
         check: as in `RunOptions`.
@@ -171,7 +171,8 @@ def plan(
     initial, steps = pipeline.init(tree), _choose_steps(pipeline, step)
     sending = [each for each in steps if not pipeline.quiet(each)] or [steps[0]]
     states = [skip_to_step(pipeline, initial, each) for each in sending]
-    cases = [(pipeline, tree, state, cluster, link, codec_speed, check) for state in states]
+    speeds = codec_speed if isinstance(codec_speed, Speeds) else Speeds(codec_speed, pipeline)
+    cases = [(pipeline, tree, state, cluster, link, speeds, check) for state in states]
     with torch.no_grad():
         try:
             plans = [
@@ -186,6 +187,8 @@ def plan(
                 f"plan: {pipeline.as_typed} reads tensor values, but plan() runs on meta tensors, which have only "
                 f"shapes: {str(error).splitlines()[0]}; use simulate(..., link=link) with real tensors instead"
             ) from error
+    if speeds is not codec_speed:  # the commands pass `Speeds`; they take no custom codecs
+        speeds.warn_of_unlisted_codecs("plan")
     peak = functools.partial(estimate_peak, pipeline, tree, states, cluster)
     total = functools.reduce(_add_plans, map(_wait_for_host, plans))
     return replace(total, steps=len(steps), state_bytes=count_bytes(initial), _estimate_peak=peak)
@@ -215,13 +218,13 @@ def _add_plans(first: Plan, second: Plan) -> Plan:
 
 
 def _plan_all_ranks(
-    pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, speed: Any, check: Any
+    pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, speeds: Speeds, check: Any
 ) -> Plan:
     """Build a `Plan` by simulating every rank on meta tensors."""
     n, axes = cluster.size, None if None in cluster.shape else cluster.shape
     where: dict[str, Any] = {"axes": axes, "link": link, "nodes": cluster.labels, "backend": cluster.backend}
     with ShapeCache():
-        run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speed, **where)
+        run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speeds, **where)
     assert run.seconds is not None  # noqa: S101
     assert run.stages is not None  # noqa: S101
     last = max(range(n), key=run.seconds.__getitem__)
@@ -237,7 +240,7 @@ def _plan_representative_rank(
     state: State,
     cluster: Cluster,
     link: Link,
-    speed: Any,
+    speeds: Speeds,
     check: Any,
 ) -> Plan | None:
     """Plan from one representative rank, and run the other ranks individually if that is fast.
@@ -247,7 +250,7 @@ def _plan_representative_rank(
     shape_cache = ShapeCache()
 
     def run(rank: int, replays: int | None = None) -> OneRank:
-        one = OneRank(cluster, rank, link, Speeds(speed), replays=replays)
+        one = OneRank(cluster, rank, link, speeds, replays=replays)
         with shape_cache:
             one.run(pipeline, tree, state, check)
         return one

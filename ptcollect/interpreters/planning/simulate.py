@@ -161,12 +161,15 @@ def simulate(
             )
         return Simulation(**_run([_Rank(*each) for each in calls]))
     link.check(n)
-    clock, speeds = Clock(link, n), Speeds(codec_speed)
+    clock = Clock(link, n)
+    speeds = codec_speed if isinstance(codec_speed, Speeds) else Speeds(codec_speed, pipeline)
     ranks = [_TimedRank(clock, speeds, *each) for each in calls]
     round_trip = link._find_longest_latency(n)
     for rank in ranks:
         rank.endpoint.assume_round_trip(round_trip)
     found = _run(ranks, clock)
+    if speeds is not codec_speed:  # `plan` passes `Speeds`, and warns itself
+        speeds.warn_of_unlisted_codecs("simulate")
     seconds, stages = [rank.time for rank in ranks], [dict(rank.stages) for rank in ranks]
     host = [rank.host_seconds for rank in ranks]
     return Simulation(**found, seconds=seconds, stages=stages, timeline=clock.timeline, host_seconds=host)

@@ -181,7 +181,8 @@ def test_encoding_and_decoding_add_to_the_planned_time():
     cost = pc.plan(sync, {"w": (1000,)}, world=2, link=pc.Link(1e3, 0.0), codec_speed=speed, check="off")
     assert cost.stages == pytest.approx({"encode bf16()": 1.0, "decode bf16()": 0.75, "ring_reduce": 2.0})
     assert cost.seconds == pytest.approx(3.75)
-    exact = pc.plan(sync, {"w": (1000,)}, world=2, link=pc.Link(1e3, 0.0), codec_speed={"int8": 1.0}, check="off")
+    with pytest.warns(UserWarning, match="codec_speed has no entry for bf16"):
+        exact = pc.plan(sync, {"w": (1000,)}, world=2, link=pc.Link(1e3, 0.0), codec_speed={"int8": 1.0}, check="off")
     assert exact.seconds == pytest.approx(2.0)
 
 

@@ -118,6 +118,18 @@ def give_all_ranks_of_vmap_one_object(rank, n):
     assert_close(result, (3 * rows.mean()).expand(4))
 
 
+def plan_with_the_speed_of_each_codec(rank, n):
+    link = pc.two_level(pc.Link("100gbit"), pc.Link("1gbit"), 2)
+    for name in ("dense", "bf16", "fp16", "int8"):
+        for backend in ("gloo", "nccl"):
+            speed = dict.fromkeys(("bf16", "fp16", "int8"), 1e9)
+            assert pc.plan(name, "100K", world=4, link=link, codec_speed=speed, backend=backend).seconds > 0
+
+
+def plan_without_the_speed_of_a_fast_cast(rank, n):
+    assert pc.plan("bf16", "100K", world=2, link=pc.Link("1gbit"), codec_speed={"int8": 1e9}).seconds > 0
+
+
 def describe_a_link_with_a_note_and_a_codecs_speed(rank, n):
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "link.json")
