@@ -22,6 +22,7 @@ from ptcollect.commands.plan import plan
 from ptcollect.interpreters.planning.speed import Speeds
 
 NODES = {"inside": {"bandwidth": 2}, "between": {"bandwidth": 1}, "ranks_per_node": 2}
+JOB = ("--params", "100K", "--world", "2", "--bandwidth", "1gbit")
 
 
 @pytest.fixture(scope="module")
@@ -70,6 +71,35 @@ def test_unknown_keys_in_link_and_speed_settings_warn(file):
         pc.Link.load(file)
     with pytest.warns(UserWarning, match="did you mean codecs.topk"):
         Speeds({"top_k(0.1)": 1.0})
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [
+        (plan, (*JOB, "--pipelines", "chain(compress(my_int8()), average())")),
+        (plan, (*JOB, "--pipelines", 'chain(compress("my_int8"), average())')),
+        (bench, ("--local", "2", "--pipelines", "my_avg()")),
+        (bench, ("--local", "2", "--codecs", "my_int8")),
+    ],
+)
+def test_an_unknown_stage_names_the_functions_that_accept_custom_ones(command, arguments):
+    result = invoke(command, *arguments, columns=1000)
+    assert result.exit_code == 2
+    assert "pass a custom one to pc.plan or pc.simulate" in result.output
+    assert "pc.attach" in result.output
+
+
+def test_other_errors_in_a_pipeline_do_not_mention_custom_stages():
+    result = invoke(plan, *JOB, "--pipelines", "topk(7)")
+    assert "expected a fraction" in result.output
+    assert "custom" not in result.output
+
+
+def test_the_plan_command_does_not_warn_about_codecs_that_were_not_measured(file):
+    file.write_text('{"int8": 1e9}')
+    result = invoke(plan, *JOB, "--pipelines", "bf16", "--codec-speed", file)
+    assert result.exit_code == 0
+    assert "no entry" not in result.output
 
 
 KEYS = st.sampled_from([*NODES, "bandwidth", "latency", "codecs", "codec", "int8"])
