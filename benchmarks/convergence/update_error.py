@@ -150,6 +150,12 @@ def format_adamw_table(results: dict[str, Any], pipelines: dict[str, str]) -> st
         "|:--|--:|--:|" + "--:|" * len(results),
     ]
     for title, pipeline in pipelines.items():
+        if any(title not in result["adamw"] for result in results.values()):
+            raise ValueError(
+                f"benchmarks/results/update_error.json has no result for {title}; run python -m benchmarks "
+                "update_error --save, which downloads four models, or remove it from "
+                "benchmarks/convergence/update_error.py"
+            )
         entries = [result["adamw"][title] for result in results.values()]
         errors = " | ".join(f"{100 * entry['error']:.1f} %" for entry in entries)
         lines.append(f"| {title} | {entries[0]['bits'] / 8:.2f} | {count_state_bytes(pipeline)} | {errors} |")

@@ -26,3 +26,8 @@ def test_weighted_block_samples_reproduce_the_error_of_the_whole_model(monkeypat
 def test_recorded_adamw_update_errors_of_sqrt8_and_sqrt4_are_within_their_limits(name, limit):
     results = read_results("update_error")
     assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
+
+
+def test_a_row_without_results_names_the_command_that_measures_it():
+    with pytest.raises(ValueError, match=r"update_error.json has no result for new; run .* update_error --save"):
+        update_error.format_adamw_table(read_results("update_error"), {"new": "int8(7)"})

@@ -20,7 +20,8 @@ from tests.support.codec_table import CODECS, KEY, SIZES, round_trip
 
 
 def test_every_registered_codec_has_a_test_case():
-    assert {codec.name for codec in CODECS} == pc.Codec.known.keys()
+    fix = "append a row for each new codec to SIZES in tests/support/codec_table.py"
+    assert {codec.name for codec in CODECS} == pc.Codec.known.keys(), fix
 
 
 @every_codec
@@ -205,8 +206,7 @@ def test_blocks_of_very_different_magnitudes_keep_their_precision(codec):
 
 
 def test_an_unknown_name_lists_the_known_ones():
-    known = "'bf16', 'fp16', 'fp4', 'fp8', 'int2', 'int4', 'int8', "
-    known += "'randk', 'rotated', 'sign', 'sqrt4', 'sqrt8', 'ternary', 'topk'"
+    known = ", ".join(map(repr, sorted({codec.name for codec in CODECS})))
     for call in (lambda: pc.compress("zip"), lambda: C.by_name("zip"), lambda: C.topk(0.1, values="zip")):
         with pytest.raises(ValueError, match=f"'zip'.*{known}"):
             call()

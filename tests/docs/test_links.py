@@ -98,7 +98,9 @@ def test_the_index_of_the_examples_lists_every_file_once():
 def test_every_reducer_has_a_message_diagram():
     page = (DOCS / "api" / "reducers.md").read_text(encoding="utf-8")
     for name in re.findall(r"^::: ptcollect\.(\w+)$", page, flags=re.MULTILINE):
-        assert f"](../images/reducers/{name}.svg)" in page, f"add {name} to docs/pictures.py, and its picture here"
+        picture = f"../images/reducers/{name}.svg"
+        assert f"]({picture})" in page, f"add ![{name} messages]({picture}) to docs/api/reducers.md"
+        assert (DOCS / "api" / picture).exists(), f"run python docs/pictures.py {name}.svg"
 
 
 def test_pictures_exist_and_are_shown():

@@ -11,7 +11,7 @@ from torch import Tensor
 
 import ptcollect as pc
 from tests.support import codec_table, oracle
-from tests.support.tables import Row
+from tests.support.tables import PLAIN_MEANS, Row
 
 
 @dataclass(frozen=True, repr=False)
@@ -37,7 +37,7 @@ CODED = [
 ]
 
 
-MEANS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce(), pc.average())
+MEANS = tuple(mean for mean in PLAIN_MEANS if mean != pc.auto_reduce())
 every_mean = pytest.mark.parametrize(
     "mean", [*MEANS, *(pc.chain(pc.bucketize(16), reducer) for reducer in MEANS)], ids=repr
 )

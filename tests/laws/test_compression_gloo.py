@@ -22,7 +22,7 @@ def signs(tree: dict[str, Tensor]) -> dict[str, Tensor]:
 
 PIPELINES: tuple[pc.Pipeline, ...] = (
     *(pc.chain(pc.compress(codec), REDUCERS[i % 3]) for i, codec in enumerate(CODECS[::4])),
-    *(feedback(pc.bucketize(200), pc.compress(codec), REDUCERS[i % 4]) for i, codec in enumerate(CODECS)),
+    *(feedback(pc.bucketize(200), pc.compress(codec), REDUCERS[i % len(REDUCERS)]) for i, codec in enumerate(CODECS)),
     *(feedback(pc.low_rank(2), pc.bucketize(), pc.compress(codec), REDUCERS[0]) for codec in CODECS[::7]),
     *(feedback(pc.low_rank(1), reducer) for reducer in REDUCERS),
     pc.chain(pc.low_rank(2), REDUCERS[1]),

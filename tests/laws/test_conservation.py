@@ -5,6 +5,8 @@ Over all steps on n ranks, n * (sum of the results) + (sum of the final residual
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 import torch
 from torch import Tensor
@@ -57,7 +59,7 @@ def test_error_feedback_conserves_gradients_at_any_world_size(codec):
         books.check(states, gradients(0, 0))
 
 
-@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((5, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
+@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip(cycle((5, 3, 2, 3)), REDUCERS)], ids=repr)
 def test_low_rank_without_a_codec_conserves_gradients(n, reducer):
     pipeline = pc.chain(pc.error_feedback(), pc.low_rank(2), reducer)
     states, books = run(pipeline, n, 4, Books(n, 2))
@@ -78,7 +80,8 @@ def test_error_feedback_with_decay_options_conserves_the_decayed_gradient_sum(co
     turn = CODECS.index(codec)
     decay, mix, keep = memory = list(MEMORIES.values())[turn % len(MEMORIES)]
     stages, rank = list(PACKINGS.values())[turn // 2 % len(PACKINGS)]
-    pipeline = pc.chain(pc.error_feedback(decay, mix=mix, keep=keep), *stages(codec), REDUCERS[turn // 4 % 4])
+    reducer = REDUCERS[turn // 4 % len(REDUCERS)]
+    pipeline = pc.chain(pc.error_feedback(decay, mix=mix, keep=keep), *stages(codec), reducer)
     states, books = run(pipeline, 2, 4, Books(2, rank, memory))
     books.check(states, gradients(0, 0))
 
@@ -118,7 +121,7 @@ def test_integer_valued_gradients_are_conserved_exactly(codec, reducer):
     assert any(leaf.any() for state in states for _, leaf in residuals(state))
 
 
-@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((8, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
+@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip(cycle((8, 3, 2, 3)), REDUCERS)], ids=repr)
 def test_excess_over_the_fp16_range_enters_the_residual(n, reducer):
     # At most 65504 is sent in one step, and the remainder of these integers follows in later steps.
     def large(rank: int, step: int) -> dict[str, Tensor]:

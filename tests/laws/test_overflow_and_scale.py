@@ -148,7 +148,7 @@ def test_law_13_small_gradients_are_sent_scaled_to_avoid_fp16_underflow():
         (None, torch.float16),
     ):
         wire = () if codec is None else (pc.compress(codec),)
-        for reducer in MEANS if codec != pc.codecs.topk(1.0, values="fp16") else MEANS[:3]:
+        for reducer in MEANS if codec != pc.codecs.topk(1.0, values="fp16") else codec_table.REDUCERS:
             got = simulate_consensus(pc.chain(*wire, reducer), [(tiny * 65536).to(dtype)] * 2, loss_scale=65536.0)
             assert got.double().div(65536).tolist() == pytest.approx([1e-8] * 3, rel=2**-8)
 

@@ -11,12 +11,13 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
+from tests.support.codec_table import CODECS
 from tests.support.nodes import connect_nodes
 from tests.support.ranks import in_turn, on_ranks
 
 SHAPES = {"a": (64, 129), "b": (128,), "c": (128,), "d": (3,), "e": (40, 50), "f": (1,), "g": (32, 256)}
 QUIET = ("b", "d", "f")
-QUANTIZERS = ("int8", "sqrt8", "sqrt4", "int4", "fp8", "fp4", "int2", "sign", "ternary", "rotated")
+QUANTIZERS = (*dict.fromkeys(codec.name for codec in CODECS if isinstance(codec, pc.codecs.BlockCodec)), "rotated")
 ON_GRADIENTS = (*QUANTIZERS, "recipes.loco()", "recipes.one_bit_adam(1)", "recipes.demo()")
 ON_WEIGHTS = ("rounds", "sparse_rounds", "recipes.diloco(1)", "recipes.muloco(1)", "recipes.sparse_loco(1)")
 CLUSTERS = {

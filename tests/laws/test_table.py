@@ -8,8 +8,9 @@ import types
 from typing import Any
 
 import ptcollect as pc
+from tests.laws.runs import MEANS
 from tests.support import codec_table
-from tests.support.tables import PIPELINES, STATEFUL
+from tests.support.tables import PIPELINES, PLAIN_MEANS, STATEFUL
 
 
 def stages(module: types.ModuleType, kinds: tuple[type, ...]) -> list[str]:
@@ -36,7 +37,7 @@ def test_every_public_stage_is_covered_by_the_invariant_tests():
     names = stages(pc, (pc.Pipeline, pc.Transform))
     assert {"ring_reduce", "broadcast", "bucketize", "compress", "chain", "stateless", "scale"} <= set(names)
     missing = [name for name in names if not re.search(rf"\b{name}\(", table)]
-    assert not missing, f"add rows with {missing} to tables.PIPELINES or tables.STATEFUL"
+    assert not missing, f"append rows with {missing} to PIPELINES or STATEFUL in tests/support/tables.py"
 
 
 def test_every_public_codec_is_covered_by_the_invariant_tests():
@@ -45,4 +46,11 @@ def test_every_public_codec_is_covered_by_the_invariant_tests():
     assert {"bf16", "fp16"} <= set(names)
     table += repr(codec_table.CODECS)  # codecs that lose much have a table, and laws, of their own
     missing = [name for name in names if not re.search(rf'\b{name}\(|"{name}"', table)]
-    assert not missing, f"add rows with {missing} to tables.PIPELINES or codec_table.CODECS"
+    assert not missing, f"append rows with {missing} to SIZES in tests/support/codec_table.py"
+
+
+def test_a_changed_declaration_does_not_drop_a_mean_from_the_derived_lists():
+    explicit = {pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg()}
+    assert {*explicit, pc.all_reduce(), pc.average()} <= set(MEANS)
+    assert {*explicit, pc.auto_reduce()} <= set(codec_table.REDUCERS)
+    assert set(PLAIN_MEANS) == {*MEANS, *codec_table.REDUCERS}

@@ -50,4 +50,5 @@ def test_docstring_examples_of_custom_stages_pass_check_pipeline(name, code):
 
 
 def test_short_name_literal_type_lists_every_preset():
-    assert set(typing.get_args(parsing.ShortName)) == set(parsing.ALL_SHORT_NAMES)
+    fix = "list each short name in ShortName in ptcollect/parsing.py"
+    assert set(typing.get_args(parsing.ShortName)) == set(parsing.ALL_SHORT_NAMES), fix

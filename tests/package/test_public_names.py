@@ -61,7 +61,7 @@ def test_public_name_is_on_an_api_page(name: str):
     pages = "\n".join(page.read_text() for page in API.glob("*.md"))
     path = rf"{re.escape(name)}(\.{name.rpartition('.')[2]})?"  # codecs.sign.sign, where codecs.sign is a module too
     assert re.search(rf"^::: ptcollect\.((codecs|topologies)\.)?{path}$", pages, flags=re.MULTILINE), (
-        f"ptcollect.{name} is on no API page"
+        f"ptcollect.{name} is on no API page; add the line '::: ptcollect.{name}' to a page in docs/api/"
     )
 
 

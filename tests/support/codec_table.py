@@ -1,6 +1,6 @@
 """Shared inputs of the compression tests: codecs, reducers, sample gradients, and a gradient conservation check.
 
-A new codec gets a row in `SIZES`; `test_codecs.py` fails while one is missing.
+Append a row for each new codec to `SIZES`; `tests/codecs/test_codecs.py` fails while one is missing.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from torch import Tensor
 
 import ptcollect as pc
 from tests.support import oracle
+from tests.support.tables import PLAIN_MEANS
 
 C = pc.codecs
 
@@ -45,7 +46,8 @@ SIZES: dict[pc.Codec, tuple[int, int, int, int]] = {  # for 1, 9, 1000 and 65537
     C.rotated("int2", block=8): (1 + 2, 3 + 2, 250 + 16, 16385 + 2 * 513),
 }
 CODECS = tuple(SIZES)
-REDUCERS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.auto_reduce())
+REDUCERS = tuple(mean for mean in PLAIN_MEANS if not mean.native and mean != pc.average())
+"""The means that take any codec, except `average`, which tests/reducers/test_average.py runs with each."""
 
 
 def feedback(*stages: Any) -> pc.Pipeline:
