@@ -71,6 +71,7 @@ class Tiles(Linear):
     """The transform that `tiles` returns."""
 
     name = "tiles"
+    same_peers = True
 
     side: int = 64
     basis: str | None = None

@@ -7,7 +7,7 @@ import ptcollect as pc
 
 
 @pc.reducer
-async def gathered(x, comm, *, op="tree"):
+async def gathered(x, comm, *, op="mean"):
     data = await comm.all_gather(comm.encode(x).data)
     total = sum(comm.decode(pc.Packet(part, len(x))) for part in data.chunk(comm.size))
     return total if op == "sum" else total / comm.size
@@ -20,16 +20,16 @@ async def own_codec_avg(x, comm):
     return sum(codec.decode(part, len(x), x.dtype) for part in data.chunk(comm.size)) / comm.size
 
 
-@pytest.mark.parametrize("op", ["tree", "other", "mean", 2, None])
-def test_weights_accept_a_custom_mean_with_an_option_named_op(op):
-    run = pc.simulate(gathered(op=op), [torch.zeros(2), torch.full((2,), 4.0)], weights=[1, 3])
-    assert run.trees[0].tolist() == [3.0, 3.0]
+def test_weights_explain_that_an_option_named_op_is_read_as_the_reduction():
+    trees = [torch.zeros(2), torch.full((2,), 4.0)]
+    with pytest.raises(ValueError, match=r"its option op='tree' is read as the kind of reduction.*another name"):
+        pc.simulate(gathered("tree"), trees, weights=[1, 3])
 
+    @pc.reducer
+    async def renamed(x, comm, *, algorithm="tree"):
+        return await gathered.function(x, comm, op=algorithm)
 
-@pytest.mark.parametrize("op", ["sum", "max", "min", "product"])
-def test_weights_reject_a_custom_reducer_whose_op_names_another_reduction(op):
-    with pytest.raises(ValueError, match="does not give every rank the mean"):
-        pc.simulate(gathered(op=op), [torch.ones(2)] * 2, weights=[1, 3])
+    assert pc.simulate(renamed(), trees, weights=[1, 3]).trees[0].tolist() == [3.0, 3.0]
 
 
 def test_error_feedback_tells_a_reducer_with_its_own_codec_to_take_it_from_compress():

@@ -38,7 +38,7 @@ OVERTAKING = OPTIONS | {
     "leaf_count": (4, 5, 6),
     "buckets": (None, "512B", "512B", "512B"),
     "shard": (None,),
-    "reducer": ("average", "average", "ring", "all_to_all", "all_gather", "senders", "same peers"),
+    "reducer": ("average", "average", "ring", "all_to_all", "all_gather", "senders", "same peers", "copied ring"),
 }
 THEMES = ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers")
 OVERTAKING_THEMES = ("any", "widening", "widening", "widening", "recipes", "custom transforms")

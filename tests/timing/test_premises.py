@@ -10,6 +10,8 @@ import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.foundation.heap import list_classes
+from ptcollect.foundation.value import is_own_code
 from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.runtime.driver import Driver
 from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
@@ -151,6 +153,52 @@ def test_peers_that_change_under_the_same_peers_declaration_warn():
 
     with pytest.warns(RuntimeWarning, match=r"changes its peers within a call.*one_peer_at_a_time.*remove same_peers"):
         assert run_during_backward(one_peer_at_a_time(), [4, 4], 3) == [[10.0, 11.0]] * 3
+
+
+def test_a_subclass_that_overrides_update_does_not_inherit_the_same_peers_declaration():
+    class counted(type(pc.momentum(0.5))):
+        async def update(self, inner, tree, state, context):
+            await context.all_reduce(torch.ones(1))
+            return await super().update(inner, tree, state, context)
+
+    assert pc.momentum(0.5).same_peers
+    assert run_during_backward(pc.chain(counted(0.5), pc.average()), [4] * 3, 2) == [[2.5, 3.0, 3.5]] * 2
+
+
+def test_all_built_in_transforms_declare_the_same_peers():
+    kinds = [kind for kind in list_classes(pc.Transform) if is_own_code(kind) and not kind.same_peers]
+    assert {kind.__name__ for kind in kinds} - {"_BatchedLowRank"} == {
+        "Transform",
+        "Prefix",
+        "FunctionTransform",
+        "NodeMeans",
+    }
+
+
+def test_a_custom_transform_gets_the_buckets_in_the_same_order_on_all_ranks():
+    @pc.transform(consensus=True, leafwise=True)
+    async def record(tree, reduce):
+        calls.extend((int(leaf[0]) // 10, path) for path, leaf in tree.items())
+        return await reduce(tree)
+
+    for seed in range(5):
+        calls = []
+        run_during_backward(pc.chain(record(), pc.average()), [4] * 6, 2, seed)
+        for rank in range(2):
+            assert [path for caller, path in calls if caller == rank] == ["p5", "p4", "p3", "p2", "p1", "p0"]
+
+
+def test_check_pipeline_rejects_an_all_reduce_under_the_same_peers_declaration():
+    class summed(pc.Transform):
+        consensus = leafwise = same_peers = True
+
+        async def update(self, inner, tree, state, context):
+            await context.all_reduce(torch.ones(1))
+            result, inner_state = await inner.apply(tree, state["inner"], context)
+            return result, {"inner": inner_state}
+
+    with pytest.raises(AssertionError, match=r"summed\(\) calls context.all_reduce; remove `same_peers`"):
+        pc.testing.check_pipeline(pc.chain(summed(), pc.average()), steps=1)
 
 
 # A waiting rank still starts the buckets that become ready.

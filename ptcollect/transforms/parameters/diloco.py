@@ -86,6 +86,7 @@ class OuterRounds(Transform):
     The *anchor* is the global parameters that a round begins with.
     """
 
+    same_peers = True
     works_on = "parameters"
     harm_to_shards = "needs whole parameters on every rank"
     stateful = True

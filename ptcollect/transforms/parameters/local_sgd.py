@@ -85,6 +85,7 @@ class LocalSgd(Transform):
     """The transform that `local_sgd` and `post_local_sgd` return."""
 
     name = "local_sgd"
+    same_peers = True
     harm_to_shards = "needs whole parameters on every rank"
     works_on = "parameters"
     uses_step = True

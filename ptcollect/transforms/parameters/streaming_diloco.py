@@ -82,6 +82,7 @@ class StreamingDiLoCo(OuterRounds):
     """The transform that `streaming_diloco` returns."""
 
     name = "streaming_diloco"
+    same_peers = True
     in_fragments = True
 
     every: int = 100
