@@ -56,6 +56,7 @@ class _Ternary(Integer):
     max_encodings = property(lambda self: 2 if self.draws else None)
     needs_feedback = property(lambda self: not self.draws)
     _sums_blocks = True
+    _decodes_late = False  # the large buckets of its short name would raise the peak memory of backward
     block: int = BLOCK
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
