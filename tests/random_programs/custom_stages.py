@@ -59,6 +59,10 @@ class transposed(pc.Transform):
         return transpose(means), {"inner": inner_state}
 
 
+class declared_transposed(transposed):
+    same_peers = True
+
+
 def list_peers(comm):
     return [rank for rank in range(comm.size) if rank != comm.rank]
 
@@ -115,6 +119,16 @@ class six_bits(pc.codecs.BlockCodec):
 
 
 @dataclass(frozen=True, repr=False)
+class fixed_six_bits(pc.codecs.BlockCodec):
+    """The same in a format whose blocks have a fixed size."""
+
+    bits = 6
+    levels = 31
+    block = 32
+    quantised = six_bits.quantised
+
+
+@dataclass(frozen=True, repr=False)
 class two_bytes(pc.Codec):
     """The bytes of bfloat16."""
 
@@ -126,3 +140,8 @@ class two_bytes(pc.Codec):
 
     def decode(self, packet, numel, dtype):
         return packet.view(torch.bfloat16).to(dtype)
+
+
+@dataclass(frozen=True, repr=False)
+class declared_two_bytes(two_bytes):
+    scale_shared_by = "none"

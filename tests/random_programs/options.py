@@ -15,9 +15,10 @@ F16, BF16, F32, F64, C64, INT = torch.half, torch.bfloat16, torch.float, torch.d
 
 MIXED_SHAPES = ((), (0,), (1,), (3,), (7, 5), (24, 16), (60,), (4, 6, 2, 3), (8, 4, 3, 3), (257,), (32, 18))
 EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapped without an error
-CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed")
-CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root")
-CUSTOM_CODECS = ("custom block", "custom plain")
+CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed", "declared class")
+COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
+CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root", *COPIED_REDUCERS)
+CUSTOM_CODECS = ("custom block", "custom plain", "copied sqrt8", "fixed block", "leaf scale", "no scale")
 MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
 DIRECT_CALLS = ("simulate", "call", "donate")
 
@@ -32,6 +33,10 @@ CODEC_ERRORS = {
     "int4": 1 / 14,
     "custom block": 1 / 50,
     "custom plain": 2**-8,
+    "copied sqrt8": 1 / 127,
+    "fixed block": 1 / 50,
+    "leaf scale": 1 / 254,
+    "no scale": 2**-8,
 }
 
 # Whole pipelines, as `parse` reads them, and the options that describe them to the rules and the oracle.
@@ -71,7 +76,7 @@ OPTIONS = {
     "feedback": (None,) * 5 + ("default",) * 4 + ("leaky", "bf16"),
     "buckets": (None, 1024, "8MiB", "8MiB"),
     "shard": (None, None, None, None, "nodes", "nodes", "codec outside", "mesh"),
-    "codec": (None,) * 6 + ("bf16", "fp16", "int8", "sqrt8") * 2 + ("sqrt4", "int4", "sign", "topk", *CUSTOM_CODECS),
+    "codec": (None,) * 8 + ("bf16", "fp16", "int8", "sqrt8") * 2 + ("sqrt4", "int4", "sign", "topk", *CUSTOM_CODECS),
     "reducer": ("average",) * 7
     + ("ring", "all_to_all") * 3
     + ("all_gather", "native", "auto", "halves", "sum", "senders", *CUSTOM_REDUCERS),

@@ -9,7 +9,7 @@ import math
 import torch
 
 from tests.random_programs.laws import check_agreement, check_shapes
-from tests.random_programs.options import CODEC_ERRORS, CUSTOM_REDUCERS, F16, INT
+from tests.random_programs.options import CODEC_ERRORS, F16, INT
 from tests.random_programs.pipelines import BETA, LEAKY
 
 
@@ -124,7 +124,7 @@ class Oracle:
         """Return whether a block of the codec may hold elements of several leaves."""
         if self.program.codec is None:
             return False
-        return self.program.codec == "custom block" or self.program.reducer in CUSTOM_REDUCERS
+        return self.program.reducer in ("forked", "nested forks")  # they cut a bucket within its blocks
 
     def bound_clipped_errors(self, means, bounds):
         """Return the bounds after a clip by the global norm, whose factor the errors of all leaves change."""
@@ -181,7 +181,7 @@ class Oracle:
 
     def arrange_as_sent(self, path, values):
         shape = self.program.leaves[path].shape
-        if self.program.outer == "transposed" and len(shape) == 2:
+        if self.program.outer in ("transposed", "declared class") and len(shape) == 2:
             return values.view(*shape, -1).transpose(0, 1).flatten()
         return values
 

@@ -7,11 +7,19 @@ import torch
 
 import ptcollect as pc
 from tests.random_programs import custom_stages
+from tests.support.copied_stages import copy_stage, leaf_scale
 
 BETA = 0.5
 LEAKY = {"decay": 0.75, "mix": 0.5, "keep": 0.25}
 FEEDBACK_OPTIONS = {"default": {}, "leaky": LEAKY, "bf16": {"store": "bf16"}}
-CUSTOM_CODECS = {"custom block": custom_stages.six_bits(), "custom plain": custom_stages.two_bytes()}
+CUSTOM_CODECS = {
+    "custom block": custom_stages.six_bits(),
+    "custom plain": custom_stages.two_bytes(),
+    "copied sqrt8": copy_stage("sqrt8")(),
+    "fixed block": custom_stages.fixed_six_bits(),
+    "leaf scale": leaf_scale(),
+    "no scale": custom_stages.declared_two_bytes(),
+}
 REDUCERS = {
     "average": pc.average,
     "ring": pc.ring_reduce,
@@ -27,6 +35,9 @@ REDUCERS = {
     "forked": partial(custom_stages.gathered_avg, fork_depth=1),
     "nested forks": partial(custom_stages.gathered_avg, fork_depth=2),
     "through root": custom_stages.root_avg,
+    "copied ring": copy_stage("ring_reduce"),
+    "copied all_to_all": copy_stage("all_to_all_avg"),
+    "copied average": copy_stage("average"),
 }
 
 
@@ -86,6 +97,7 @@ def build_stage(program, kind):
         "twice": custom_stages.twice,
         "checksummed": custom_stages.checksummed,
         "transposed": custom_stages.transposed,
+        "declared class": custom_stages.declared_transposed,
     }
     return factories[kind]()
 
