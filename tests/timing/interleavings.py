@@ -1,8 +1,10 @@
 """Runs a random program on virtual ranks in seeded orders of events, and compares each run with a direct call."""
 
 import contextlib
+import copy
 import random
 from functools import partial
+from typing import NamedTuple
 from unittest import mock
 
 import optree
@@ -12,7 +14,7 @@ import ptcollect as pc
 from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.step import schedule
 from ptcollect.interpreters.step.order import Order
-from ptcollect.stages.comm import window
+from ptcollect.stages.comm import buckets, window
 from tests.random_programs import options as programs
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.pipelines import build_pipeline
@@ -64,35 +66,63 @@ def shrink_window(size):
         yield
 
 
+class Run(NamedTuple):
+    """The outcome of all steps of a program."""
+
+    outputs: list
+    """For each step, each rank's state and result."""
+    buckets: set
+    """The paths in each bucket that was sent."""
+    description: str = "a direct call"
+    order: Order = Order.OLDEST_FIRST
+
+
+@contextlib.contextmanager
+def record_buckets():
+    found, make_comm = set(), buckets.comm_for
+
+    def record(bucket, *arguments):
+        found.add(bucket.paths)
+        return make_comm(bucket, *arguments)
+
+    with mock.patch.object(buckets, "comm_for", record):
+        yield found
+
+
 def check_program(program):
     """Check several runs of `program`, and return the number of interleavings: one for each call."""
     with programs.set_up(program), torch.no_grad():
         pipeline = build_pipeline(program)
-        expected = call_directly(program, pipeline)
-        orders = []
+        direct, runs = call_directly(program, pipeline), []
         # Programs whose buckets may overtake each other have the most interleavings that differ.
-        while len(orders) < (MAX_RUNS if Order.BY_TAG in orders else MIN_RUNS):
-            rng = random.Random(f"{program.name}:{len(orders)}")
+        while len(runs) < (MAX_RUNS if any(run.order is Order.BY_TAG for run in runs) else MIN_RUNS):
+            rng = random.Random(f"{program.name}:{len(runs)}")
             with shrink_window(rng.choice(WINDOWS)):
-                orders.append(check_run(program, pipeline, expected, rng))
-    return len(orders) * len(program.steps)
+                runs.append(run_interleaved(program, pipeline, rng))
+            compare_runs(runs[-1], choose_reference(program, direct, runs))
+    return len(runs) * len(program.steps)
+
+
+def choose_reference(program, direct, runs):
+    """Return the run whose bits the last of `runs` must have: the direct call, apart from the exception in law 7."""
+    is_widened = any(dtype.itemsize == 2 for dtype in program.dtypes) and not direct.buckets <= runs[-1].buckets
+    return next(run for run in runs if run.buckets == runs[-1].buckets) if is_widened else direct
 
 
 def call_directly(program, pipeline):
-    """Return the `Simulation` of each step."""
     options = {"axes": program.axes, "nodes": list(program.world), "backend": program.backend}
     options |= {"loss_scale": program.scale, "missing": "zeros"}
-    states, simulations = [pipeline.init(make_templates(program))] * program.world_size, []
-    for step in program.steps:
-        simulations.append(
-            pc.simulate(pipeline, make_gradients(program, step), states, weights=step.weights, **options)
-        )
-        states = simulations[-1].states
-    return simulations
+    states, outputs = [pipeline.init(make_templates(program))] * program.world_size, []
+    with record_buckets() as found:
+        for step in program.steps:
+            simulation = pc.simulate(pipeline, make_gradients(program, step), states, weights=step.weights, **options)
+            states = simulation.states
+            outputs.append(list(zip(states, simulation.trees, strict=True)))
+    return Run(outputs, found)
 
 
-def check_run(program, pipeline, expected, rng):
-    """Run all steps of `program` with one transport and one caller, and return the scheduler's order."""
+def run_interleaved(program, pipeline, rng):
+    """Run all steps of `program` with one transport and one caller."""
     transport = "nccl" if program.backend == "nccl" else rng.choice(("gloo", "gloo", "sockets"))
     network, caller = Network(transport), rng.choice([*CALLERS, *CALLERS[1:]])
     shape = program.axes or {None: program.world_size}
@@ -102,24 +132,16 @@ def check_run(program, pipeline, expected, rng):
     ]
     is_certain = caller == "DDP hook" and not program.missing
     check = "every_step" if caller == "direct call" else program.check
-    backward_orders = draw_backward_orders(rng, list(program.leaves), len(ranks))
-    for index, (step, simulation) in enumerate(zip(program.steps, expected, strict=True)):
-        for rank, gradients in zip(ranks, make_gradients(program, step), strict=True):
-            weight = None if step.weights is None else step.weights[rank.rank]
-            options = {"loss_scale": program.scale, "missing": "zeros", "weight": weight, "check": check}
-            rank.begin_call(gradients, backward_orders[rank.rank], options, is_certain=is_certain)
-        where = f"step {index}, {caller} on {transport}, {ranks[0].order}"
-        try:
+    backward_orders, outputs = draw_backward_orders(rng, list(program.leaves), len(ranks)), []
+    with record_buckets() as found:
+        for step in program.steps:
+            for rank, gradients in zip(ranks, make_gradients(program, step), strict=True):
+                weight = None if step.weights is None else step.weights[rank.rank]
+                options = {"loss_scale": program.scale, "missing": "zeros", "weight": weight, "check": check}
+                rank.begin_call(gradients, backward_orders[rank.rank], options, is_certain=is_certain)
             interleave(ranks, network, rng)
-            for rank in ranks:
-                compare(rank.state, simulation.states[rank.rank], f"rank {rank.rank}'s state")
-                compare(rank.result, simulation.trees[rank.rank], f"rank {rank.rank}'s result")
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n({where})") from None
-        finally:
-            for rank in ranks:
-                rank.steps.close()
-    return ranks[0].order
+            outputs.append([(copy.deepcopy(rank.state), rank.result) for rank in ranks])  # residuals are reused
+    return Run(outputs, found, f"the {caller} on {transport} with {ranks[0].order}", ranks[0].order)
 
 
 def draw_backward_orders(rng, paths, world_size):
@@ -131,7 +153,19 @@ def draw_backward_orders(rng, paths, world_size):
 
 
 def interleave(ranks, network, rng):
-    """Run the ranks' calls to their end. Threads and links take turns at speeds that differ widely, and change."""
+    """Run the ranks' calls to their end, and assert that all of them get there."""
+    try:
+        run_events(ranks, network, rng)
+    finally:
+        for rank in ranks:
+            rank.steps.close()
+    waits = [f"rank {rank.rank} waits for {rank.awaited}" for rank in ranks if rank.result is None]
+    assert not waits, "\n".join([f"deadlock on {network.transport} with {ranks[0].order}", *waits])
+    assert not network.list_unmatched(), f"messages without a receiver: {network.list_unmatched()}"
+
+
+def run_events(ranks, network, rng):
+    """Let the threads and links take turns until none can. Their speeds differ widely, and change."""
     speeds = {}
     while True:
         events = [(("call", rank.rank), rank.resume) for rank in ranks if rank.can_resume]
@@ -146,16 +180,18 @@ def interleave(ranks, network, rng):
                 speeds[actor] = rng.choice(SPEEDS)
         ((_, run_event),) = rng.choices(events, [speeds[actor] for actor, _ in events])
         run_event()
-    waits = [f"rank {rank.rank} waits for {rank.awaited}" for rank in ranks if rank.result is None]
-    assert not waits, "\n".join(["deadlock", *waits])
-    assert not network.list_unmatched(), f"messages without a receiver: {network.list_unmatched()}"
 
 
-def compare(got, expected, what):
-    got, expected = (dict(zip(*optree.tree_flatten_with_path(each)[:2], strict=True)) for each in (got, expected))
-    assert got.keys() == expected.keys(), f"{what} has the entries {list(got)}, and not {list(expected)}"
-    for path, value in expected.items():
-        assert have_same_bits(got[path], value), f"{what} differs from the direct call's at {path}"
+def compare_runs(run, reference):
+    paths, values, _ = optree.tree_flatten_with_path(run.outputs)
+    expected = dict(zip(*optree.tree_flatten_with_path(reference.outputs)[:2], strict=True))
+    assert set(paths) == expected.keys(), f"{run.description} has other entries: {set(paths) ^ expected.keys()}"
+    for path, value in zip(paths, values, strict=True):
+        step, rank, part, *keys = path
+        assert have_same_bits(value, expected[path]), (
+            f"in step {step}, rank {rank}'s {('state', 'result')[part]} at {keys} differs between {run.description} "
+            f"and {reference.description}"
+        )
 
 
 def have_same_bits(first, second):

@@ -20,7 +20,7 @@ from ptcollect.interpreters.step.order import Order, choose_order
 from ptcollect.interpreters.step.tags import compute_tag
 from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.requests import About, Arrival, Exchange, Fork
-from tests.random_programs.custom_stages import average_part, list_peers
+from tests.random_programs.custom_stages import average_part, list_peers, root_avg
 from tests.support.ranks import on_ranks
 from tests.timing.interleavings import interleave
 from tests.timing.network import Network
@@ -36,11 +36,7 @@ def run_during_backward(pipeline, sizes, world_size, seed=0):
     for rank in ranks:
         gradients = {path: leaf + index + 10 * rank.rank for index, (path, leaf) in enumerate(templates.items())}
         rank.begin_call(gradients, rng.sample(list(templates), len(sizes)), {}, is_certain=True)
-    try:
-        interleave(ranks, network, rng)
-    finally:
-        for rank in ranks:
-            rank.steps.close()
+    interleave(ranks, network, rng)
     return [[leaf.unique().item() for leaf in rank.result.values()] for rank in ranks]
 
 
@@ -258,6 +254,12 @@ def test_a_bucket_starts_if_the_last_gradient_arrives_just_after_the_scheduler_h
 
 
 # The same order of messages on NCCL.
+
+
+def test_the_rules_of_a_partition_take_turns_on_nccl_beside_a_reducer_with_unequal_requests():
+    trees = [{"a": torch.full((6,), 3.0 * rank), "b": torch.full((6,), 6.0 * rank)} for rank in range(3)]
+    run = pc.simulate(pc.partition({"a": pc.ring_reduce(), "b": root_avg()}), trees, backend="nccl")
+    assert [leaf.unique().item() for leaf in run.trees[0].values()] == [3.0, 6.0]
 
 
 def test_simulate_reports_messages_that_nccl_would_match_with_another_leaf():
