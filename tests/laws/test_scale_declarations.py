@@ -180,6 +180,7 @@ def test_a_huge_fixed_block_gets_no_padding():
 )
 def test_one_call_encodes_for_all_peers(codec, method):
     pipeline, size = pc.chain(pc.compress(codec), pc.average()), 8
+    pc.simulate(pipeline, [torch.ones(1000)] * size, backend="nccl")  # the first call also tries shorter blocks
     with mock.patch.object(type(codec), method, autospec=True, side_effect=getattr(type(codec), method)) as spy:
         pc.simulate(pipeline, [torch.ones(1000)] * size, backend="nccl")
     assert spy.call_count == 2 * size  # on each rank, its input and its part of the mean
@@ -364,3 +365,69 @@ def test_check_pipeline_finds_a_reducer_that_is_not_pointwise():
     check_pipeline(replace(direct_avg, pointwise=True)(), steps=1)
     with pytest.raises(AssertionError, match="remove `pointwise`"):
         check_pipeline(replace(signs_avg, pointwise=True)(), steps=1)
+
+
+# Block codecs whose blocks cannot be shortened, or are not independent.
+
+
+@dataclass(frozen=True, repr=False)
+class with_percent(my_int8):
+    percent: float = 100.0
+
+    def __post_init__(self):
+        object.__setattr__(self, "percent", self.percent / 100)
+
+    def quantised(self, rows):
+        scale, codes = super().quantised(rows)
+        return scale * self.percent, codes
+
+
+@dataclass(frozen=True, repr=False)
+class with_outliers(my_int8):
+    def quantised(self, rows):
+        return super().quantised(rows + 0 * rows.topk(16).values[:, :1])
+
+
+@pytest.mark.parametrize("codec", [with_percent(), with_outliers()], ids=lambda codec: codec.name)
+def test_a_codec_that_a_shorter_block_would_change_keeps_its_blocks(codec):
+    leaves = {"a": torch.linspace(1, 2, 8), "b": torch.linspace(1e-3, 2e-3, 24)}
+    result = pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), [leaves] * 2).trees[0]
+    torch.testing.assert_close(result, leaves, rtol=0.01, atol=0)
+
+
+def test_check_pipeline_only_warns_if_the_blocks_of_an_undeclared_block_codec_share_a_scale():
+    @dataclass(frozen=True, repr=False)
+    class two_levels(my_int8):
+        def quantised(self, rows):
+            scale = torch.maximum(rows.abs().amax(1), rows.abs().amax() / 4) / 127
+            return scale, (rows / scale.clamp(min=1e-37).unsqueeze(1)).round()
+
+    with pytest.warns(RuntimeWarning, match="several leaves share a scale of two_levels"):
+        pc.testing.check_pipeline(pc.chain(pc.bucketize(), pc.compress(two_levels()), pc.average()), steps=1)
+
+
+def test_a_reducer_that_declares_nothing_is_padded_with_zeros():
+    @pc.reducer
+    async def normalized(x, comm):
+        return await direct_avg.function(x / x.norm(), comm)
+
+    leaves = {"a": torch.tensor([3.0]), "b": torch.full((16,), 1.0)}
+    result = pc.simulate(pc.chain(pc.bucketize(), pc.compress(my_int8()), normalized()), [leaves] * 2).trees[0]
+    assert result["a"].item() == pytest.approx(3 / 5, rel=0.01)
+
+
+@pytest.mark.skipif(not hasattr(torch, "float8_e8m0fnu"), reason="this torch has no dtype for powers of two")
+def test_scales_that_are_powers_of_two_survive_the_guard_against_overflow():
+    @dataclass(frozen=True, repr=False)
+    class power_of_two(pc.codecs.BlockCodec):
+        bits, levels, scale_dtype = 8, 127, torch.float8_e8m0fnu
+        block = 4
+
+        def quantised(self, rows):
+            scale = self.rounded((rows.abs().amax(1) / 127).log2().ceil().exp2())
+            return scale, (rows / scale.unsqueeze(1)).round()
+
+    codec, x = power_of_two(), torch.tensor([1.0, -2.0, 0.5, 3.0, torch.inf, 0.0, 0.0, 0.0])  # Inf runs the guard
+    decoded = codec.decode(codec.encode(x, pc.codecs.Key(0, "w", 0, 0)), 8, torch.float32)
+    assert torch.equal(decoded[:4], x[:4])
+    assert not decoded[4].isfinite()

@@ -97,7 +97,7 @@ EXTRAS = {
     "outer": ("momentum", "momentum", *CUSTOM_TRANSFORMS),
     "map": ("tiles", "linear", "linear", "low_rank"),
     "inner": ("scale", "clamp", "tiles", "linear", "upcast"),  # between `bucketize` and the reducer
-    "route": ("partition", "piecewise"),
+    "route": ("partition", "server", "piecewise"),
     "after": ("scale", "clamp", "norm"),
 }
 
@@ -146,6 +146,7 @@ THEMES = {
         "inner": AllBut(),
         "extra_count": [0],
     },
+    "routes": {"world": AllBut("a"), "route": ["partition", "server", "server"], "leaf_count": AllBut(1, 2)},
     "recipes": {"world": AllBut("a"), "recipe": AllBut(None)},
     "custom transforms": {"world": AllBut("a"), "recipe": [None], "outer": CUSTOM_TRANSFORMS, "extra_count": [0, 1]},
     "custom reducers": {"world": AllBut("a"), "recipe": [None], "reducer": CUSTOM_REDUCERS},
@@ -334,6 +335,8 @@ def describe_recipe(program):
 def fit_reducer(program):
     if program.reducer == "halves":
         program.feedback = program.map = program.inner = program.shard = program.outer = program.route = None
+    if program.reducer == "sum" and program.route == "server":
+        program.route = "partition"
     if program.reducer == "native":
         program.feedback = None
         if program.codec not in (None, "bf16"):
@@ -376,6 +379,7 @@ def drop_integers(program):
     """Integers cannot be scaled, and have no gradient."""
     is_scaled = any((program.weights, program.before, program.inner, program.after))
     has_custom_code = program.outer in CUSTOM_TRANSFORMS or program.reducer in CUSTOM_REDUCERS
+    has_custom_code |= program.route == "server"
     if is_scaled or has_custom_code or program.adapter != "simulate":
         program.dtypes = tuple(dtype for dtype in program.dtypes if dtype != INT)
 

@@ -49,6 +49,8 @@ class Oracle:
     def takes_plain_route(self, path):
         if self.program.route == "partition":
             return path == "p1"
+        if self.program.route == "server":
+            return path in ("p1", "p3")
         return self.program.route == "piecewise" and self.step_index == 0
 
     def sum_inputs(self, step, inputs, sent_paths):

@@ -46,6 +46,8 @@ def build_pipeline(program):
     plain = pc.ring_reduce("sum" if program.reducer == "sum" else "mean")
     if program.route == "partition":
         sender = pc.partition({"p1": plain, "*": sender})
+    elif program.route == "server":
+        sender = pc.partition({"p[13]": custom_stages.root_avg(), "*": sender})
     elif program.route == "piecewise":
         sender = pc.piecewise({0: plain, 1: sender})
     return pc.chain(build_stage(program, program.before), sender, build_stage(program, program.after))

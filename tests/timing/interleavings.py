@@ -35,24 +35,37 @@ OPTIONS = programs.OPTIONS | {
 }
 # Only on a flat group with tags can buckets overtake each other, so half of the programs run there.
 OVERTAKING = OPTIONS | {
-    "world": ("aa", "aa", "aa", "ab", "aaa"),
+    "world": ("aa", "aa", "aa", "ab", "aaa", "aaa"),
     "backend": ("gloo",),
     "leaf_count": (4, 5, 6),
     "buckets": (None, "512B", "512B", "512B"),
     "shard": (None,),
     "reducer": ("average", "average", "ring", "all_to_all", "all_gather", "senders", "same peers", "copied ring"),
 }
-THEMES = ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers")
-OVERTAKING_THEMES = ("any", "widening", "widening", "widening", "recipes", "custom transforms")
+# On several nodes, ranks whose requests differ must not order them by level.
+ON_NODES = OPTIONS | {
+    "world": ("aabb", "aabb", "abab", "aabbcc"),
+    "backend": ("gloo",),
+    "leaf_count": (4, 5, 6),
+    "buckets": (None, None, "512B"),
+    "shard": (None, "nodes", "nodes"),
+    "codec": (None, None, "sqrt8"),
+    "reducer": ("average", "average", "all_to_all", "auto", "through root"),
+}
+# Each entry has options and the themes to draw from. One that is listed twice is drawn twice as often.
+FAMILIES = (
+    *[(OPTIONS, ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers"))]
+    * 3,
+    *[(OVERTAKING, ("any", "widening", "widening", "widening", "recipes", "custom transforms"))] * 5,
+    *[(ON_NODES, ("routes", "routes", "any"))] * 2,
+)
 MIN_RUNS, MAX_RUNS = 3, 8  # of each program
 WINDOWS = (None, 1024, 4096, 16384)  # bytes
 SPEEDS = (1, 30, 1000)
 
 
 def draw_program(name):
-    if random.Random(f"options of {name}").random() < 0.5:
-        return programs.draw_program(name, OVERTAKING, OVERTAKING_THEMES)
-    return programs.draw_program(name, OPTIONS, THEMES)
+    return programs.draw_program(name, *random.Random(f"options of {name}").choice(FAMILIES))
 
 
 @contextlib.contextmanager

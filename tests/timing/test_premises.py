@@ -22,7 +22,7 @@ from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.requests import About, Arrival, Exchange, Fork
 from tests.random_programs.custom_stages import average_part, list_peers, root_avg
 from tests.support.ranks import on_ranks
-from tests.timing.interleavings import interleave
+from tests.timing.interleavings import interleave, shrink_window
 from tests.timing.network import Network
 from tests.timing.virtual_rank import VirtualRank
 
@@ -66,7 +66,8 @@ def test_forks_that_are_too_deep_for_the_tags_of_gloo_give_the_mean(rank, n):
     assert torch.equal(halving_avg(8)(leaves)[1], torch.arange(256.0) + 5)
 
 
-def test_a_fork_on_one_rank_alone_does_not_change_the_tags_of_later_ones():
+@pytest.mark.parametrize("depth", [0, 1, 2, 3])
+def test_tags_do_not_depend_on_the_tasks_that_only_one_rank_has(depth):
     async def do_nothing():
         pass
 
@@ -74,7 +75,13 @@ def test_a_fork_on_one_rank_alone_does_not_change_the_tags_of_later_ones():
     async def prepared_avg(x, comm):
         if comm.rank == 0:
             await comm.fork([do_nothing(), do_nothing()])
-        return await average_part(x, comm, 0, 1)
+        return await average_beside_local_tasks(x, comm, depth)
+
+    async def average_beside_local_tasks(x, comm, depth):
+        if depth:
+            return (await comm.fork([average_beside_local_tasks(x, comm, depth - 1)]))[0]
+        local_tasks = [do_nothing() for _ in range(70 * comm.rank)]
+        return (await comm.fork([average_part(x, comm, 0, 1), *local_tasks]))[0]
 
     trees = [[torch.full((4,), 2.0 * rank), torch.full((4,), 4.0 * rank)] for rank in range(2)]
     assert [leaf[0].item() for leaf in pc.simulate(prepared_avg(), trees).trees[0]] == [1.0, 2.0]
@@ -171,17 +178,37 @@ def test_all_built_in_transforms_declare_the_same_peers():
     }
 
 
-def test_a_custom_transform_gets_the_buckets_in_the_same_order_on_all_ranks():
+@pytest.mark.parametrize("reductions", [1, 2])
+def test_a_custom_transform_runs_in_the_same_order_in_any_order_of_events(reductions):
     @pc.transform(consensus=True, leafwise=True)
     async def record(tree, reduce):
-        calls.extend((int(leaf[0]) // 10, path) for path, leaf in tree.items())
-        return await reduce(tree)
+        ((path, leaf),) = tree.items()
+        calls = calls_by_rank[int(leaf[0]) // 10]
+        calls.append(path)
+        for _ in range(reductions):
+            means = await reduce(tree)
+            calls.append(path)
+        return means
 
-    for seed in range(5):
-        calls = []
-        run_during_backward(pc.chain(record(), pc.average()), [4] * 6, 2, seed)
-        for rank in range(2):
-            assert [path for caller, path in calls if caller == rank] == ["p5", "p4", "p3", "p2", "p1", "p0"]
+    orders = set()
+    for seed in range(8):
+        calls_by_rank = [[], [], []]
+        with shrink_window(64):
+            run_during_backward(pc.chain(record(), pc.ring_reduce()), [6] * 7, 3, seed)
+        orders.update(map(tuple, calls_by_rank))
+    assert len(orders) == 1
+
+
+def test_buckets_do_not_overtake_if_a_custom_transform_may_remove_the_codec():
+    class uncompressed(pc.Transform):
+        consensus = leafwise = same_peers = True
+
+        async def update(self, inner, tree, state, context):
+            result, inner_state = await inner.apply(tree, state["inner"], context.replace(codec=None))
+            return result, {"inner": inner_state}
+
+    pipeline = pc.chain(pc.compress("int8"), uncompressed(), pc.average())
+    assert run_during_backward(pipeline, [4, 1 << 19], 3) == [[10.0, 11.0]] * 3
 
 
 def test_check_pipeline_rejects_an_all_reduce_under_the_same_peers_declaration():
