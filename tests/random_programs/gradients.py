@@ -4,6 +4,8 @@ import math
 
 import torch
 
+from tests.random_programs.options import SMALL_TAIL
+
 
 def make_templates(program):
     """Return a tree of zeros with the leaves' shapes, dtypes and strides."""
@@ -38,6 +40,8 @@ def draw_rows(program, leaf, generator):
         rows = balance_signs(program, (0.7 + 0.3 * uniform) * magnitude)
     else:
         rows = (0.7 + 0.3 * uniform) * magnitude
+    if program.values == "large start" and not is_integer:
+        rows.view(program.world_size, math.prod(rows.shape[1:]))[:, 4:] *= SMALL_TAIL
     if leaf.dtype.is_complex:
         rows = torch.view_as_complex(rows)
     return rows.to(leaf.dtype)

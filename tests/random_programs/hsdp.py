@@ -45,7 +45,8 @@ OPTIONS = {
     "precision": ("float32", *PRECISIONS),
     "accumulation": (None, "no_sync", "no gradient sync", "no all-reduce", "every pass"),
     "frozen": (None, "first layer", "middle layer", "biases"),
-    "weights": (None, None, "unequal", "one rank idle", "one rank has all"),
+    "weights": (None, None, "unequal", "one rank idle", "one rank has all", "all idle once"),
+    "unused": (False, True),  # whether the second replica skips the middle layer
     "weight_codec": (None, None, None, "sqrt8"),
     "reshard_after_forward": (False, True),
     "shared_memory": (False, True),
@@ -63,6 +64,7 @@ class Program:
     accumulation: str | None
     frozen: str | None
     weights: str | None
+    unused: bool
     weight_codec: str | None
     reshard_after_forward: bool
     shared_memory: bool
@@ -97,6 +99,10 @@ def draw(name):
     choices = {key: rng.choice(values) for key, values in OPTIONS.items()}
     shapes = rng.choices(SHAPES, k=3)
     step_weights = [draw_weights(rng, choices["weights"], WORLD_SIZE) for _ in range(STEP_COUNT + 1)]
+    if choices["weights"] == "all idle once":
+        step_weights[1] = [0.0] * WORLD_SIZE
+    if choices["group"] or PIPELINES[choices["pipeline"]] is None:  # FSDP's own all-reduce needs the same layers
+        choices["unused"] = False
     return Program(name, **choices, shapes=shapes, step_weights=step_weights)
 
 
@@ -131,11 +137,12 @@ def bound_error(program, codec_error):
 def compute_mean(program, index):
     """Return the weighted mean of the gradients of step `index`, each summed over its backward passes."""
     weights = program.step_weights[index] or [1] * WORLD_SIZE
-    means = {}
+    gradients = make_batches(program, index, 0)[0].items()
+    means = {path: torch.zeros(gradient.shape, dtype=torch.float64) for path, gradient in gradients}
     for rank in filter(weights.__getitem__, range(WORLD_SIZE)):
         for batch in make_batches(program, index, rank):
             for path, gradient in batch.items():
-                means[path] = means.get(path, 0) + gradient.double() * weights[rank] / sum(weights)
+                means[path] = means[path] + gradient.double() * weights[rank] / sum(weights)
     return {path: mean for path, mean in means.items() if not program.is_frozen(path)}
 
 
@@ -148,7 +155,8 @@ def make_batches(program, index, rank):
         magnitude = math.nan  # the mean over no samples
     shapes = {}
     for layer, shape in enumerate(program.shapes):
-        shapes |= {f"{layer}.weight": shape, f"{layer}.bias": shape[:1]}
+        if not (program.unused and layer == 1 and rank >= 2):
+            shapes |= {f"{layer}.weight": shape, f"{layer}.bias": shape[:1]}
     dtype = PRECISIONS[program.precision][1]
 
     def draw_gradient(shape):
@@ -175,7 +183,9 @@ class Model(nn.Sequential):
     def forward(self, batch):
         loss = torch.zeros(())
         for index, layer in enumerate(self):
-            loss = layer(loss, batch[f"{index}.weight"], batch[f"{index}.bias"])
+            layer.gathered_weight = None
+            if f"{index}.weight" in batch:
+                loss = layer(loss, batch[f"{index}.weight"], batch[f"{index}.bias"])
         return loss
 
 
@@ -237,5 +247,7 @@ def check_gathered_weights(program, model):
     relative_error = CODEC_ERRORS[program.weight_codec] + torch.finfo(PRECISIONS[program.precision][1]).eps
     for index, layer in enumerate(model):
         stored = layer.weight.detach().full_tensor().double()
+        if layer.gathered_weight is None:
+            continue
         errors = {f"{index}.weight": layer.gathered_weight.double() - stored}
         check_errors(errors, 2 * relative_error * find_peak(stored), "the gathered weight")

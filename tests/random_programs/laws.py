@@ -53,5 +53,6 @@ def check_shapes(program, sent_paths, results):
 def check_agreement(results):
     """Law 3."""
     for rank, tree in enumerate(results[1:], 1):
+        assert tree.keys() == results[0].keys(), f"ranks 0 and {rank} have results for different leaves"
         for path, leaf in tree.items():
             assert have_same_bits(leaf, results[0][path]), f"{path}: ranks 0 and {rank} differ"

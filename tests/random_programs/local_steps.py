@@ -4,6 +4,7 @@ The oracle trains all replicas in one process with torch alone, and computes the
 resumes from a checkpoint of the first must be bitwise identical to it.
 """
 
+import copy
 import io
 import random
 from dataclasses import dataclass
@@ -40,15 +41,16 @@ SENDERS = {
     "error_feedback(), bucketize(), compress('int8'), average()": "int8",
 }
 OPTIONS = {
-    "world_size": (2, 2, 2, 3, 4),
+    "world_size": (2, 2, 3, 3, 4),
     "method": ("local_sgd({every})", *METHODS),
     "every": (1, 2, 3),
     "sender": tuple(SENDERS),
     "adapter": ("attach", "attach", "attach to DDP", "sync_params"),
     "dtype": (F32, F32, F32, BF16),
-    "weights": (None, "unequal", "one rank idle", "one rank has all"),
+    "weights": (None, "unequal", "one rank idle", "one rank has all", "one rank has the mean"),
     "buffers": (None, None, None, False, ("*mean",)),
     "offload": (False, False, True),
+    "rolls_back": (False, True),  # whether the resumed run returns to the same checkpoint once more
     "thresholds": ("real", "tiny"),
 }
 
@@ -65,6 +67,7 @@ class Program:
     weights: str | None
     buffers: bool | tuple | None
     offload: bool
+    rolls_back: bool
     thresholds: str
     step_weights: list
     """For each step, the weight of each rank."""
@@ -91,7 +94,7 @@ def draw(name):
     step_weights = []
     for _ in range(3):  # an idle rank stays idle for a whole round
         round_weights = draw_weights(rng, choices["weights"], choices["world_size"]) or [1.0] * choices["world_size"]
-        factors = (1, 2, 5) if choices["weights"] else (1,)
+        factors = (1,) if choices["weights"] in (None, "one rank has the mean") else (1, 2, 5)
         step_weights += [[weight * rng.choice(factors) for weight in round_weights] for _ in range(choices["every"])]
     return Program(name, **choices, step_weights=step_weights, saved_steps=rng.randrange(len(step_weights)))
 
@@ -228,10 +231,9 @@ class Job(Replica):
             dist.broadcast_object_list(files, src=0)
         return files[0]
 
-    def load(self, file):
-        checkpoint = torch.load(io.BytesIO(file), weights_only=True)
+    def load(self, checkpoint):
         self.model.load_state_dict(checkpoint["model"])
-        self.optimizer.load_state_dict(checkpoint["optimizer"])
+        self.optimizer.load_state_dict(copy.deepcopy(checkpoint["optimizer"]))  # torch would share its tensors
         if self.handle is None:
             self.state = checkpoint["sync"]
         else:
@@ -258,8 +260,10 @@ def run_rank(rank, n, program):
         interrupted.remove()
 
         resumed = Job(program, rank)
-        resumed.load(file)
-        resumed_history = resumed.train(late_steps)
+        checkpoint = torch.load(io.BytesIO(file), weights_only=True)
+        for _ in range(1 + program.rolls_back):
+            resumed.load(checkpoint)
+            resumed_history = resumed.train(late_steps)
         resumed.remove()
     for index, continued_tree, resumed_tree in zip(late_steps, continued_history, resumed_history, strict=True):
         same_state(continued_tree, history[index], f"step {index} after saving")

@@ -14,11 +14,14 @@ import torch
 F16, BF16, F32, F64, C64, INT = torch.half, torch.bfloat16, torch.float, torch.double, torch.cfloat, torch.long
 
 MIXED_SHAPES = ((), (0,), (1,), (3,), (7, 5), (24, 16), (60,), (4, 6, 2, 3), (8, 4, 3, 3), (257,), (32, 18))
+ODD_SHAPES = ((257,), (13, 9), (7, 5, 3), (3,))  # they end within a block
 EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapped without an error
 CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed", "declared class")
 COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
 CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root", *COPIED_REDUCERS)
 CUSTOM_CODECS = ("custom block", "custom plain", "copied sqrt8", "fixed block", "leaf scale", "no scale")
+SHORT_BLOCK_CODECS = ("sqrt4", "custom block", "fixed block")  # 32 elements
+SMALL_TAIL = 1e-4  # the factor on all but the first elements of a leaf with a "large start"
 MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
 DIRECT_CALLS = ("simulate", "call", "donate")
 
@@ -63,11 +66,11 @@ OPTIONS = {
     "world": ("a", "aa", "ab", "aaa", "aaa", "aab", "aaaa", "aabb", "aabb", "aabb", "abab", "aaab", "aaabbb", "aabbcc"),
     "backend": ("gloo", "nccl"),
     "leaf_count": (1, 2, 3, 3, 5),
-    "shapes": (MIXED_SHAPES, MIXED_SHAPES, MIXED_SHAPES, EQUAL_SHAPES),  # each leaf draws one of these
+    "shapes": (MIXED_SHAPES, MIXED_SHAPES, MIXED_SHAPES, EQUAL_SHAPES, ODD_SHAPES),  # each leaf draws from one
     "dtypes": ((F32,), (F32,), (F32,), (BF16,), (BF16,), (F16,), (F16,), (F32, F16), (F32, BF16), (F32, F64, C64, INT)),
     "layouts": ("contiguous", "mixed"),
     "step_count": (1,),  # a pipeline with state gets at least the steps that it needs to use it
-    "values": ("unit", "small", "near 65504", "near 65504"),
+    "values": ("unit", "small", "near 65504", "near 65504", "large start"),
     "weights": (None, None, None, "unequal", "one rank idle", "one rank has all"),
     "scale": (None, None, None, 1.0, 1024.0, 1024.0, 65536.0, 65536.0, 1000.0, 0.5),
     "missing": (None, None, "on some ranks", "on all ranks"),
@@ -81,6 +84,7 @@ OPTIONS = {
     + ("ring", "all_to_all") * 3
     + ("all_gather", "native", "auto", "halves", "sum", "senders", *CUSTOM_REDUCERS),
     "check": ("every_step", "off"),
+    "resize": (None, 1, 5),  # the world size to which the last state is converted
     "thresholds": ("real", "tiny"),
     "extra_count": (0, 0, 0, 1, 1, 1, 2),
     # Only programs on real ranks vary these.
@@ -89,6 +93,8 @@ OPTIONS = {
     "micro_batches": (1,),
     "bucket_view": (False,),
     "ddp_bucket_mb": (25,),
+    "extra_pass": (False,),
+    "join": (False,),
 }
 
 # Each of these stages turns off some fast paths, so a program has only `extra_count` of them, and those of its theme.
@@ -112,6 +118,14 @@ class AllBut:
         return value not in self.excluded
 
 
+PLAIN = {
+    **{key: [None] for key in ("recipe", "weights", "scale", "missing")},
+    "world": AllBut("a"),
+    "dtypes": [(F32,)],
+    "nan": [False],
+    "reducer": ["average", "ring", "all_to_all"],
+    "extra_count": [0],
+}
 # Independent draws seldom meet the five or six conditions of one path. A theme keeps only some values of some options.
 THEMES = {
     "any": {},
@@ -147,6 +161,32 @@ THEMES = {
         "extra_count": [0],
     },
     "routes": {"world": AllBut("a"), "route": ["partition", "server", "server"], "leaf_count": AllBut(1, 2)},
+    "sums on nodes": {
+        **PLAIN,
+        "world": ["aaabbb", "aabbcc"],
+        "reducer": ["sum"],
+        "shard": ["nodes", "codec outside"],
+        "feedback": ["default"],
+    },
+    "local scales": {
+        **PLAIN,
+        "values": ["large start"],
+        "shapes": [ODD_SHAPES],
+        "layouts": ["contiguous"],
+        "codec": SHORT_BLOCK_CODECS,
+        "buckets": ["8MiB"],
+        "leaf_count": [3, 5],
+        "feedback": [None],
+    },
+    "join": {
+        **PLAIN,
+        "join": [True],
+        "adapter": ["hook", "attach to DDP"],
+        "feedback": ["default"],
+        "values": ["unit"],
+        "shard": [None],
+    },
+    "extra pass": {"adapter": ["overlap"], "extra_pass": [True], "leaf_count": [3, 5], "micro_batches": [1]},
     "recipes": {"world": AllBut("a"), "recipe": AllBut(None)},
     "custom transforms": {"world": AllBut("a"), "recipe": [None], "outer": CUSTOM_TRANSFORMS, "extra_count": [0, 1]},
     "custom reducers": {"world": AllBut("a"), "recipe": [None], "reducer": CUSTOM_REDUCERS},
@@ -213,6 +253,11 @@ class Program:
     micro_batches: int
     bucket_view: bool
     ddp_bucket_mb: float
+    extra_pass: bool
+    """Whether the last step under `overlap` has a second backward pass, through other parameters."""
+    join: bool
+    """Whether the first rank ends with one more step, under DDP's `join`. Only the theme "join" has that step."""
+    resize: int | None
     before: str | None = None
     outer: str | None = None
     map: str | None = None
@@ -236,11 +281,16 @@ class Program:
     @property
     def magnitude(self):
         """The bound on all gradients, as the pipeline gets them."""
-        return {"unit": 1.0, "small": 0.01, "near 65504": 56000.0}[self.values]
+        return {"unit": 1.0, "small": 0.01, "near 65504": 56000.0, "large start": 100.0}[self.values]
 
     @property
     def clip_limit(self):
         return 0.5 * self.magnitude / (self.scale or 1)
+
+    def has_theme(self, name):
+        """Return whether the options fit the theme `name` and no extra stage, whichever theme they were drawn from."""
+        has_extras = any(getattr(self, key) for key in EXTRAS)
+        return not has_extras and all(getattr(self, key) in values for key, values in THEMES[name].items())
 
     @property
     def is_stateful(self):
@@ -298,6 +348,8 @@ def draw_weights(rng, kind, world_size):
     chosen = rng.randrange(world_size)
     if kind == "one rank has all":
         return [weight if rank == chosen else 0.0 for rank, weight in enumerate(weights)]
+    if kind == "one rank has the mean":
+        return [1.0, 3.0, 2.0, 2.0][:world_size]
     if kind == "one rank idle" and world_size > 1:
         weights[chosen] = 0.0
     return weights
@@ -405,6 +457,11 @@ def add_steps(program):
 
 
 RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, drop_integers, avoid_overflow, add_steps)
+
+
+def is_stated_deadlock(program, error):
+    """Return whether `error` is a deadlock that "Custom reducers" in docs/limits.md allows."""
+    return program.route == "server" and "deadlock" in str(error)
 
 
 @contextlib.contextmanager

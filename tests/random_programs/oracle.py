@@ -9,7 +9,7 @@ import math
 import torch
 
 from tests.random_programs.laws import check_agreement, check_shapes
-from tests.random_programs.options import CODEC_ERRORS, F16, INT
+from tests.random_programs.options import CODEC_ERRORS, F16, INT, SMALL_TAIL
 from tests.random_programs.pipelines import BETA, LEAKY
 
 
@@ -97,6 +97,10 @@ class Oracle:
             assert output.isfinite().all(), f"{path}: NaN or Inf for finite inputs"
             error = find_peak(output - expected[path][0])
             assert error <= bounds[path], f"{path}: off by {error:.3g}, where {bounds[path]:.3g} is allowed"
+            if self.program.has_theme("local scales"):  # no block that holds the large elements reaches that far
+                error, peak = find_peak((output - expected[path][0])[64:]), self.program.leaves[path].magnitude
+                bound = self.program.world_size * CODEC_ERRORS[self.program.codec] * peak * SMALL_TAIL
+                assert error <= bound, f"{path}: its first elements set the scale of its last ones"
 
     def bound_error(self, path):
         program = self.program

@@ -47,7 +47,7 @@ def build_pipeline(program):
     if program.route == "partition":
         sender = pc.partition({"p1": plain, "*": sender})
     elif program.route == "server":
-        sender = pc.partition({"p[13]": custom_stages.root_avg(), "*": sender})
+        sender = pc.partition({"p[!13]": sender, "*": custom_stages.root_avg()})
     elif program.route == "piecewise":
         sender = pc.piecewise({0: plain, 1: sender})
     return pc.chain(build_stage(program, program.before), sender, build_stage(program, program.after))

@@ -1,8 +1,10 @@
 """Runs a gradient program through an adapter on gloo ranks, and compares it with the oracle and with `simulate`."""
 
+import copy
 from contextlib import nullcontext
 
 import torch
+import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -11,7 +13,7 @@ from tests.random_programs import simulated
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.laws import check_purity, check_strides, have_same_bits
 from tests.random_programs.options import DIRECT_CALLS, OPTIONS, draw_program, set_up
-from tests.random_programs.oracle import Oracle, read_residuals
+from tests.random_programs.oracle import Oracle, find_peak, read_residuals
 from tests.random_programs.pipelines import build_pipeline
 from tests.support import ranks
 from tests.support.nodes import launch_as
@@ -28,15 +30,20 @@ REAL_OPTIONS = OPTIONS | {
     "micro_batches": (1, 1, 2),
     "bucket_view": (False, True),
     "ddp_bucket_mb": (25, 1e-3),
+    "extra_pass": (False, True),
+    "join": (False, True),
 }
 THEMES = (
     *("any", "overflow", "residuals", "residuals", "unused", "unused"),
-    *("widening", "recipes", "custom transforms", "custom reducers"),
+    *("widening", "recipes", "custom transforms", "custom reducers", "routes", "join", "extra pass"),
 )
 
 
 def draw(name):
-    return draw_program(name, REAL_OPTIONS, THEMES)
+    program = draw_program(name, REAL_OPTIONS, THEMES)
+    if program.route == "server":  # it may deadlock, which real ranks notice only at their timeout
+        program.route = "partition"
+    return program
 
 
 def check(program):
@@ -68,6 +75,8 @@ def run_rank(rank, n, program):
         loop = DirectCalls if program.adapter in DIRECT_CALLS else Training
         job = loop(program, rank, options)
         history = [job.run_step(step) for step in program.steps]
+        if program.has_theme("join"):
+            return history, job.run_uneven_step()
         return history, read_residuals(job.finish())
 
 
@@ -147,7 +156,11 @@ class Training:
     def run_step(self, step):
         self.weight = step.weights[self.rank] if step.weights else None
         self.optimizer.zero_grad()
-        self.run_backward(make_gradients(self.program, step)[self.rank])
+        tree = make_gradients(self.program, step)[self.rank]
+        if self.program.extra_pass and self.program.adapter == "overlap" and step is self.program.steps[-1]:
+            self.run_two_passes(tree)
+        else:
+            self.run_backward(tree)
         if self.program.adapter == "overlap":
             self.handle.wait()
         elif self.program.adapter == "sync_grads":
@@ -165,6 +178,31 @@ class Training:
             with self.no_sync():
                 self.wrapper(first_batch).backward()
         self.wrapper(tree).backward()
+
+    def run_two_passes(self, tree):
+        """Run a pass through the first leaf, and an unexpected one through the others."""
+        first, *others = [(path, leaf) for path, leaf in tree.items() if leaf is not None]
+        self.wrapper(dict([first])).backward()
+        if (job := self.handle._step.job) is not None:
+            job.result()  # the speculative call must not see the second pass by luck
+        if others:
+            self.wrapper(dict(others)).backward()
+
+    def run_uneven_step(self):
+        """Let only the first rank take another step, and check law 6 over all ranks. Return the earlier residuals."""
+        earlier = copy.deepcopy(read_residuals(self.handle.state))
+        tree = make_gradients(self.program, self.program.steps[0])[0]
+        self.optimizer.zero_grad()
+        with self.wrapper.join():
+            if self.rank == 0:
+                self.wrapper(tree).backward()
+        for path, residual in read_residuals(self.finish()).items():
+            lost = (earlier[path] - residual).contiguous()
+            if self.rank == 0:
+                lost += tree[path] - self.program.world_size * getattr(self.model, path).grad
+            dist.all_reduce(lost)
+            assert find_peak(lost) <= 1e-4, f"{path}: error feedback lost {find_peak(lost):.3g} under join"
+        return earlier
 
     def finish(self):
         """Remove the adapter, and return its last state."""

@@ -3,14 +3,14 @@
 import ptcollect as pc
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.laws import check_purity, check_strides
-from tests.random_programs.options import draw_program, set_up
-from tests.random_programs.oracle import Oracle
+from tests.random_programs.options import draw_program, is_stated_deadlock, set_up
+from tests.random_programs.oracle import Oracle, find_peak, read_residuals
 from tests.random_programs.pipelines import build_pipeline
 
 # A theme that is listed twice is drawn twice as often.
 THEMES = (
     *("any", "any", "overflow", "overflow", "residuals", "residuals", "residuals"),
-    *("widening", "recipes", "custom transforms", "custom reducers"),
+    *("widening", "recipes", "custom transforms", "custom reducers", "routes", "local scales", "sums on nodes"),
 )
 
 
@@ -35,11 +35,27 @@ def check(program):
         states = [pipeline.init(make_templates(program))] * program.world_size
         for step in program.steps:
             inputs, originals = make_gradients(program, step), make_gradients(program, step)
-            run = pc.simulate(pipeline, inputs, states, weights=step.weights, **options)
+            try:
+                run = pc.simulate(pipeline, inputs, states, weights=step.weights, **options)
+            except pc.PipelineError as error:
+                if is_stated_deadlock(program, error):
+                    return runs
+                raise
             for rank, results in enumerate(run.trees):
                 check_purity(inputs[rank], originals[rank], results)
                 check_strides(program, results)
             oracle.check_step(step, originals, run.trees, run.states)
             states = run.states
             runs.append(run)
+        if program.resize and program.axes is None:
+            check_resize(program, oracle, states, pc.reshard(pipeline, states, program.resize))
     return runs
+
+
+def check_resize(program, oracle, states, resized_states):
+    """Law 15: the residuals keep their mean over the ranks, or their sum if the reducer computes one."""
+    factor = 1 if program.reducer == "sum" else program.resize / program.world_size
+    resized = oracle.sum_residuals(resized_states)
+    for path, total in oracle.sum_residuals(states).items():
+        bound = 1e-5 * program.resize * sum(find_peak(read_residuals(state)[path]) for state in states)
+        assert find_peak(resized[path] - factor * total) <= bound, f"{path}: another world size changes the residual"

@@ -15,6 +15,7 @@ from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.step import schedule
 from ptcollect.interpreters.step.order import Order
 from ptcollect.stages.comm import buckets, window
+from ptcollect.stages.pipeline_internals import PipelineInternals
 from tests.random_programs import options as programs
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.pipelines import build_pipeline
@@ -44,13 +45,13 @@ OVERTAKING = OPTIONS | {
 }
 # On several nodes, ranks whose requests differ must not order them by level.
 ON_NODES = OPTIONS | {
-    "world": ("aabb", "aabb", "abab", "aabbcc"),
+    "world": ("aabb", "aabb", "aabb", "abab", "aabbcc"),
     "backend": ("gloo",),
     "leaf_count": (4, 5, 6),
     "buckets": (None, None, "512B"),
     "shard": (None, "nodes", "nodes"),
     "codec": (None, None, "sqrt8"),
-    "reducer": ("average", "average", "all_to_all", "auto", "through root"),
+    "reducer": ("average", "average", "average", "all_to_all", "ring", "auto", "through root"),
 }
 # Each entry has options and the themes to draw from. One that is listed twice is drawn twice as often.
 FAMILIES = (
@@ -104,6 +105,25 @@ def record_buckets():
 
 def check_program(program):
     """Check several runs of `program`, and return the number of interleavings: one for each call."""
+    try:
+        return check_runs(program)
+    except (AssertionError, pc.PipelineError) as error:
+        if programs.is_stated_deadlock(program, error) and deadlocks_without_levels(program):
+            return 0
+        raise
+
+
+def deadlocks_without_levels(program):
+    """Return whether the program also deadlocks if the scheduler assumes nothing about the ranks' requests."""
+    with mock.patch.object(PipelineInternals, "has_symmetric_requests", False):
+        try:
+            check_runs(program)
+        except (AssertionError, pc.PipelineError) as error:
+            return programs.is_stated_deadlock(program, error)
+    return False
+
+
+def check_runs(program):
     with programs.set_up(program), torch.no_grad():
         pipeline = build_pipeline(program)
         direct, runs = call_directly(program, pipeline), []
@@ -137,7 +157,7 @@ def call_directly(program, pipeline):
 def run_interleaved(program, pipeline, rng):
     """Run all steps of `program` with one transport and one caller."""
     transport = "nccl" if program.backend == "nccl" else rng.choice(("gloo", "gloo", "sockets"))
-    network, caller = Network(transport), rng.choice([*CALLERS, *CALLERS[1:]])
+    network, caller = Network(transport), rng.choices(CALLERS, (1, 3, 2, 1))[0]
     shape = program.axes or {None: program.world_size}
     cluster = Cluster("timing", pipeline, shape, list(program.world), program.backend, None)
     ranks = [
@@ -146,13 +166,24 @@ def run_interleaved(program, pipeline, rng):
     is_certain = caller == "DDP hook" and not program.missing
     check = "every_step" if caller == "direct call" else program.check
     backward_orders, outputs = draw_backward_orders(rng, list(program.leaves), len(ranks)), []
+
+    def call(step, late_rank=None):
+        for rank, gradients in zip(ranks, make_gradients(program, step), strict=True):
+            weight = None if step.weights is None else step.weights[rank.rank]
+            options = {"loss_scale": program.scale, "missing": "zeros", "weight": weight, "check": check}
+            order = backward_orders[rank.rank]
+            rank.begin_call(gradients, order, options, is_certain=is_certain, changes_late=rank is late_rank)
+        interleave(ranks, network, rng)
+
     with record_buckets() as found:
         for step in program.steps:
-            for rank, gradients in zip(ranks, make_gradients(program, step), strict=True):
-                weight = None if step.weights is None else step.weights[rank.rank]
-                options = {"loss_scale": program.scale, "missing": "zeros", "weight": weight, "check": check}
-                rank.begin_call(gradients, backward_orders[rank.rank], options, is_certain=is_certain)
-            interleave(ranks, network, rng)
+            if caller == "early call of HSDP" and rng.random() < 0.3:
+                call(step, late_rank=rng.choice(ranks))
+                assert all(rank.must_repeat for rank in ranks), "a late change of a gradient is not reported"
+            call(step)
+            if program.outer in programs.CUSTOM_TRANSFORMS and caller != "direct call":
+                orders = [rank.arrivals.taken for rank in ranks]
+                assert orders[1:] == orders[:-1], f"a custom transform gets its buckets in different orders: {orders}"
             outputs.append([(copy.deepcopy(rank.state), rank.result) for rank in ranks])  # residuals are reused
     return Run(outputs, found, f"the {caller} on {transport} with {ranks[0].order}", ranks[0].order)
 

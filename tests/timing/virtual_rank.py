@@ -10,11 +10,23 @@ from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.order import Order, choose_order
 from ptcollect.interpreters.step.schedule import drive
-from ptcollect.interpreters.step.usage import Usage
+from ptcollect.interpreters.step.usage import CHANGED, Usage
 from ptcollect.stages.comm.requests import Arrival
 from ptcollect.stages.comm.reuse import ResidualReuse
 
-CALLERS = ("direct call", "DDP hook", "gradient hooks")
+CALLERS = ("direct call", "DDP hook", "gradient hooks", "early call of HSDP")
+
+
+class RecordingArrivals(Arrivals):
+    """Records the order in which the call takes its buckets."""
+
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self.taken = []
+
+    def take(self, paths):
+        self.taken.append(list(paths))
+        return super().take(self.taken[-1])
 
 
 class AwaitedGradients:
@@ -44,20 +56,25 @@ class VirtualRank:
         self.state = pipeline.init(templates)
         self.reuse = ResidualReuse()
 
-    def begin_call(self, gradients, backward_order, options, *, is_certain):
-        """Start a call as the adapters do. Backward will produce the `gradients` in `backward_order`."""
+    def begin_call(self, gradients, backward_order, options, *, is_certain, changes_late=False):
+        """Start a call as the adapters do. Backward will produce the `gradients` in `backward_order`.
+
+        With `changes_late`, backward reports at its end that a gradient has changed since its delivery.
+        """
+        self.changes_late = changes_late
         self.gradients, self.undelivered = gradients, deque()
         self.order, self.arrivals, tree = Order.OLDEST_FIRST, None, gradients
         if self.caller != "direct call":
             self.undelivered.extend(path for path in backward_order if gradients[path] is not None)
             self.undelivered.append(None)  # the end of the pass
-            self.arrivals = Arrivals(self.templates, Usage(frozenset(self.templates)), certain=is_certain)
+            self.arrivals = RecordingArrivals(self.templates, Usage(frozenset(self.templates)), certain=is_certain)
             self.arrivals.reuse = self.reuse if self.caller == "DDP hook" else None
+            self.arrivals.doubts = set() if self.caller == "early call of HSDP" else None
             is_inline = self.network.transport == "nccl"
             self.order = Order.TRANSFERS_FIRST if is_inline else choose_order(self.pipeline, self.endpoint)
             tree = self.templates
         options = read_options(self.pipeline, options | {"donate": is_certain})
-        caller = Caller(defers_writes=self.caller == "gradient hooks")
+        caller = Caller(defers_writes=self.caller in ("gradient hooks", "early call of HSDP"))
         call = CallSteps(self.pipeline, self.state, self.endpoint, options, caller, self.arrivals)
         self.steps = drive(call.run(tree), self.post, self.order)
         self.awaited, self.result = None, None
@@ -73,6 +90,8 @@ class VirtualRank:
         """Run backward up to its next gradient, or to its end."""
         path = self.undelivered.popleft()
         if path is None:
+            if self.changes_late:
+                self.arrivals.doubts.add(CHANGED)
             self.arrivals.finish()
         else:
             self.arrivals.deliver_one(path, self.gradients[path])
@@ -97,6 +116,12 @@ class VirtualRank:
         try:
             self.awaited = self.steps.send(has_waited)
         except StopIteration as end:
-            run_deferred(end.value.writes)
-            self.reuse.end_step()
-            self.result, self.state = end.value.tree, end.value.state
+            self.result = end.value.tree
+            if not self.must_repeat:
+                run_deferred(end.value.writes)
+                self.reuse.end_step()
+                self.state = end.value.state
+
+    @property
+    def must_repeat(self):
+        return self.arrivals is not None and bool(self.arrivals.usage.doubts)
