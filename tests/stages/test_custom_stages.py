@@ -337,12 +337,15 @@ def test_a_subclass_of_a_built_in_transform_must_keep_the_shapes():
 def test_a_transform_may_have_an_option_named_is_symmetric():
     @dataclass(frozen=True, repr=False)
     class limit(pc.Transform):
-        is_symmetric: bool = True
+        is_symmetric: bool
+        bound: float
         consensus = leafwise = True
 
         async def update(self, inner, tree, state, context):
-            clamped = {path: leaf.clamp(-1 if self.is_symmetric else 0, 1) for path, leaf in tree.items()}
+            clamped = {path: leaf.clamp(-self.bound * self.is_symmetric, self.bound) for path, leaf in tree.items()}
             result, inner_state = await inner.apply(clamped, state["inner"], context)
             return result, {"inner": inner_state}
 
-    assert pc.simulate(pc.chain(limit(), pc.average()), [torch.tensor(-3.0), torch.tensor(0.0)]).trees[0] == -0.5
+    pipeline = pc.chain(limit(True, 1.0), pc.average())
+    assert pc.simulate(pipeline, [torch.tensor(-3.0), torch.tensor(0.0)]).trees[0] == -0.5
+    assert pc.ring_reduce().is_symmetric()  # the name that 0.10 gave an internal method
