@@ -161,7 +161,7 @@ class _Job:
                 tree,
                 world=group.size,
                 link=group.link,
-                codec_speed=self.speeds,
+                codec_speed=self.speeds.table,
                 ranks_per_node=group.ranks_per_node,
                 backend="nccl",
             )

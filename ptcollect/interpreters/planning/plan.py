@@ -96,7 +96,7 @@ def plan(
     *,
     world: int | Mapping[str, int],
     link: Link,
-    codec_speed: CodecSpeed | str | Path | None = None,
+    codec_speed: CodecSpeed | Speeds | str | Path | None = None,
     step: int | None = None,
     check: Literal["every_step", "off"] = "every_step",
     every_rank: bool | None = None,

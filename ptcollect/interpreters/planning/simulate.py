@@ -87,7 +87,7 @@ def simulate(
     missing: Literal["error", "zeros"] = "error",
     check: Literal["every_step", "off"] = "every_step",
     link: Link | None = None,
-    codec_speed: CodecSpeed | str | Path | None = None,
+    codec_speed: CodecSpeed | Speeds | str | Path | None = None,
     nodes: int | Sequence[int | str] | None = None,
     backend: Backend = "gloo",
 ) -> Simulation[Tree]:
