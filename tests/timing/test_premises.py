@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import sys
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -170,6 +171,8 @@ def test_a_subclass_that_overrides_update_does_not_inherit_the_same_peers_declar
 
 def test_all_built_in_transforms_declare_the_same_peers():
     kinds = [kind for kind in list_classes(pc.Transform) if is_own_code(kind) and not kind.same_peers]
+    # A class from a doctest has the name of a module of the package, but is not in that module.
+    kinds = [kind for kind in kinds if vars(sys.modules[kind.__module__]).get(kind.__name__) is kind]
     assert {kind.__name__ for kind in kinds} - {"_BatchedLowRank"} == {
         "Transform",
         "Prefix",
