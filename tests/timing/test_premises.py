@@ -28,12 +28,12 @@ from tests.timing.network import Network
 from tests.timing.virtual_rank import VirtualRank
 
 
-def run_during_backward(pipeline, sizes, world_size, seed=0):
+def run_during_backward(pipeline, sizes, world_size, seed=0, make_rank=VirtualRank, transport="gloo"):
     """Return each virtual rank's means of leaves with these `sizes`. Leaf i holds i + 10 * rank."""
-    rng, network = random.Random(seed), Network("gloo")
+    rng, network = random.Random(seed), Network(transport)
     cluster = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None)
     templates = {f"p{index}": torch.zeros(size) for index, size in enumerate(sizes)}
-    ranks = [VirtualRank(rank, cluster, network, pipeline, templates, "DDP hook") for rank in range(world_size)]
+    ranks = [make_rank(rank, cluster, network, pipeline, templates, "DDP hook") for rank in range(world_size)]
     for rank in ranks:
         gradients = {path: leaf + index + 10 * rank.rank for index, (path, leaf) in enumerate(templates.items())}
         rank.begin_call(gradients, rng.sample(list(templates), len(sizes)), {}, is_certain=True)
@@ -181,6 +181,41 @@ def test_all_built_in_transforms_declare_the_same_peers():
     }
 
 
+@pytest.mark.parametrize(
+    ("reducer", "world_size", "order"),
+    [
+        (pc.ring_reduce(), 2, Order.BY_TAG),
+        (pc.ring_reduce(), 3, Order.OLDEST_FIRST),
+        (halving_avg(), 3, Order.OLDEST_FIRST),
+        (pc.all_to_all_avg(), 3, Order.BY_TAG),
+        (pc.average(), 3, Order.BY_LEVEL),
+    ],
+    ids=str,
+)
+def test_a_custom_transform_may_block_in_a_collective_of_its_own(reducer, world_size, order):
+    class BlockingRank(VirtualRank):
+        @property
+        def can_resume(self):
+            return barriers[self.rank] == min(barriers) and super().can_resume
+
+    @pc.transform(consensus=True, leafwise=True)
+    async def enter_barriers(tree, reduce):
+        rank = int(next(iter(tree.values()))[0]) // 10
+        barriers[rank] += 1
+        means = await reduce(tree)
+        barriers[rank] += 1
+        return means
+
+    pipeline = pc.chain(enter_barriers(), reducer)
+    endpoint = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None).make_endpoint(0, "rank 0", [])
+    assert choose_order(pipeline, endpoint) is order
+    for seed in range(4):
+        barriers = [0] * world_size
+        with shrink_window(64):
+            means = run_during_backward(pipeline, [6] * 7, world_size, seed, BlockingRank, "sockets")
+        assert means == [[5.0 * (world_size - 1) + index for index in range(7)]] * world_size
+
+
 @pytest.mark.parametrize("reductions", [1, 2])
 def test_a_custom_transform_runs_in_the_same_order_in_any_order_of_events(reductions):
     @pc.transform(consensus=True, leafwise=True)
@@ -197,7 +232,7 @@ def test_a_custom_transform_runs_in_the_same_order_in_any_order_of_events(reduct
     for seed in range(8):
         calls_by_rank = [[], [], []]
         with shrink_window(64):
-            run_during_backward(pc.chain(record(), pc.ring_reduce()), [6] * 7, 3, seed)
+            run_during_backward(pc.chain(record(), pc.all_to_all_avg()), [6] * 7, 3, seed)
         orders.update(map(tuple, calls_by_rank))
     assert len(orders) == 1
 
