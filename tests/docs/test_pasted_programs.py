@@ -94,7 +94,7 @@ def test_a_program_averages_with_frozen_and_unused_parameters_on_two_nodes(rank:
 
 @on_ranks(2)
 def test_the_custom_stages_of_the_guide_accept_missing_gradients(rank: int, n: int) -> None:
-    page: dict[str, Any] = {"__name__": __name__}
+    page: dict[str, Any] = {"__name__": __name__, "print": lambda *values: None}
     for block in read_blocks(DOCS / "extending.md", "python"):
         exec(re.sub(r"(?m)^check_pipeline.*", "", block.text), page)  # test_code_blocks.py runs these lines
     params = dict.fromkeys(("used", "unused", "rare"), torch.zeros(2))
