@@ -123,6 +123,24 @@ def test_code_suggested_by_the_error_message_runs(mistake, error, fix):
         result.remove()
 
 
+def test_the_first_suggestion_for_a_generator_of_gradients_gives_the_gradients():
+    model = nn.Linear(2, 1)
+    model(torch.ones(2)).backward()
+    with pytest.raises(TypeError, match=r"^expected a torch\.Tensor or a tree of them") as error:
+        pc.average()(param.grad for param in model.parameters())
+    suggestion = re.search(r"\{.*?\}|dict\(\S*\)", str(error.value))[0]
+    assert torch.equal(pc.average()(eval(suggestion, {"model": model}))["weight"], model.weight.grad)
+
+
+@on_ranks(2)
+def test_error_for_a_call_on_one_rank_quotes_the_options_and_suggests_an_extra_call(rank, n):
+    # Rank 0 averages its loss for a log, while rank 1 has reached the next step.
+    tree, options = (torch.ones(()), {}) if rank == 0 else (GRADS, {"missing": "zeros"})
+    message = r"^ranks called with different missing= options: rank 0 has 'error', rank 1 has 'zeros'; .* extra call"
+    with pytest.raises(pc.TreeMismatchError, match=message):
+        pc.average()(tree, **options)
+
+
 def test_error_for_a_quoted_call_in_a_pipeline_string_suggests_removing_the_quotes():
     with pytest.raises(ValueError, match="within pipeline text, remove the quotes"):
         pc.parse('chain(compress("int8()"), average())')

@@ -264,8 +264,8 @@ def _suggest_tree(value: Any, path: str) -> str:
     """Return the error message's advice for a `value` that is neither a tensor nor a known container."""
     if isinstance(value, (torch.nn.Module, torch.optim.Optimizer, Iterator, MappingView)):
         return (
-            "pass a dict or a list, such as dict(model.named_parameters()), or for gradients "
-            "{name: p.grad for name, p in model.named_parameters()}"
+            "pass a dict or a list: for gradients, {name: p.grad for name, p in model.named_parameters()}; "
+            "only for init() or to average the weights themselves, dict(model.named_parameters())"
         )
     if is_dataclass(value):
         return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"

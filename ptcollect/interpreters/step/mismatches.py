@@ -92,9 +92,12 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
         odd = next((each for each in described if each.facts[what] != fact), None)
         if odd is not None:
             expected, found = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
+            if what in ("missing options", "check options"):
+                expected, found = repr(expected), repr(found)
             raise CallMismatchError(
                 f"ranks called with different {_LABELS.get(what, what)}: {first.rank} has {expected}, {odd.rank} has "
-                f"{found}; every rank must make the same call in the same order"
+                f"{found}; every rank must make the same call in the same order. One rank may have made an extra "
+                "call, for example to log a value under `if rank == 0`"
             )
     lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
     # Check the other lines too, so that a mismatch on one of them raises on every rank.
