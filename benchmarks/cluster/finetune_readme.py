@@ -53,8 +53,11 @@ class Program(NamedTuple):
 
 def read_programs() -> dict[str, Program]:
     """Extract the code examples from README.md, and return a `Program` for each key of `TITLES`."""
-    loop, stage, hook = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
-    (pipeline,) = re.findall(r"^pipeline = .*\n", loop, re.MULTILINE)
+    setup, _, hook_loop, loop, stage = re.findall(
+        r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL
+    )
+    hook, _, _ = hook_loop.partition("for step in")
+    (pipeline,) = re.findall(r"^pipeline = .*\n", setup, re.MULTILINE)
     (call,) = map(textwrap.dedent, re.findall(r"backward\(\)\n(.*?) *optimizer\.step", loop, re.DOTALL))
     (ddp,) = re.findall(r"^model = .*\n", hook, re.MULTILINE)
     return {

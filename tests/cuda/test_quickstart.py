@@ -13,7 +13,7 @@ from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.docs import test_front_pages as readme
 from tests.docs.edits import replace_call
-from tests.docs.test_quickstart import EDITED, OUTPUT, TRAIN
+from tests.docs.test_quickstart import ATTACH, EDITED, OUTPUT, TRAIN
 from tests.support.scripts import script
 
 
@@ -25,7 +25,7 @@ def run_quickstart(rank: int, n: int, path: Path) -> str:
     return output
 
 
-@pytest.mark.parametrize("program", [TRAIN, EDITED["hook and stage"]], ids=["loop", "hook and stage"])
+@pytest.mark.parametrize("program", [TRAIN, EDITED["hook and stage"], ATTACH], ids=["loop", "hook and stage", "attach"])
 def test_quickstart_output_on_gpus_matches_the_documented_output(program: str, tmp_path: Path) -> None:
     path = tmp_path / "train.py"
     path.write_text(program)

@@ -1,4 +1,4 @@
-"""The edits that the README and the quickstart ask the reader to make to train.py."""
+"""Build variants of the training programs in the README and the quickstart."""
 
 import re
 import textwrap
@@ -17,11 +17,3 @@ def replace_call(program: str, setup: str) -> str:
     """
     (call,) = re.findall(r"backward\(\)\n((?:.*\n){4}) *optimizer\.step", program)
     return add_before_loop(program.replace(call, ""), setup)
-
-
-def paste_in_order(program: str, *snippets: str) -> str:
-    """Add each snippet before the loop. One that registers a hook also replaces the explicit synchronization."""
-    for snippet in snippets:
-        paste = replace_call if "register_comm_hook" in snippet else add_before_loop
-        program = paste(program, snippet)
-    return program

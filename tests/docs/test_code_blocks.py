@@ -65,13 +65,14 @@ def test_python_blocks_run_and_print_the_documented_output(
 
 
 RUN_ELSEWHERE = {
-    "README.md": ("docs/test_front_pages.py", 3),
-    "index.md": ("docs/test_front_pages.py", 1),
+    "README.md": ("docs/test_front_pages.py", 5),
+    "index.md": ("docs/test_front_pages.py", 5),
     "quickstart.md": ("docs/test_quickstart.py", 2),
     "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
     "jobs.md": ("docs/test_jobs.py", 3),
     "sharded.md": ("examples/test_sharded_optimizer.py", 1),
+    "gpu.md": ("cuda/test_graph_guide.py", 4),
     "meshes.md": ("lora/test_lora.py", 1),
 }
 """The test that runs a page's `py` blocks, and how many it runs."""

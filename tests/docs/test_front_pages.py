@@ -8,7 +8,6 @@ import pytest
 import torch
 
 import ptcollect as pc
-from tests.docs.edits import add_before_loop, paste_in_order, replace_call
 from tests.support.gathering import gather_objects
 from tests.support.pages import DOCS, ROOT, read_blocks
 from tests.support.platforms import LOOPBACK
@@ -18,23 +17,22 @@ from tests.support.scripts import run
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
 (OPENING,) = (block.text for block in read_blocks(README, "python"))
-TRAIN, *SNIPPETS = (block.text for block in read_blocks(README, "py"))
-STAGE, HOOK = SNIPPETS
-ATTACH_PIPELINE, ATTACH_NAME = (f"{call}\n" for call in re.findall(r"`(pc\.attach.*?)`", TEXT))
+SETUP, ATTACH, HOOK, CALL, STAGE = (block.text for block in read_blocks(README, "py"))
+TRAIN = SETUP + CALL
 EDITED = {
     "loop": TRAIN,
     "ring": TRAIN.replace("all_to_all_avg", "ring_reduce"),
-    "hook": replace_call(TRAIN, HOOK),
-    "stage": add_before_loop(TRAIN, STAGE),
-    "overlap": replace_call(TRAIN, ATTACH_PIPELINE),
-    "attach": replace_call(TRAIN, ATTACH_NAME),
-    "hook and stage": paste_in_order(OPENING + TRAIN, *SNIPPETS),
-    "overlap and stage": replace_call(add_before_loop(TRAIN, STAGE), ATTACH_PIPELINE),
+    "hook": SETUP + HOOK,
+    "stage": SETUP + STAGE + CALL,
+    "overlap": SETUP + ATTACH,
+    "attach": SETUP + ATTACH.replace("attach(pipeline", 'attach("sqrt8"'),
+    "hook and stage": OPENING + SETUP + STAGE + HOOK,
+    "overlap and stage": SETUP + STAGE + ATTACH,
 }
 
 
 def test_the_first_page_of_the_site_has_the_opening_of_the_readme():
-    opening, heading, _ = TEXT.partition("**Your own function**")
+    opening, heading, _ = TEXT.partition("## Is it faster?")
     assert heading
     page = (DOCS / "index.md").read_text(encoding="utf-8")
     unwrapped = re.sub(r"\(\n +(.*)\n\)", r"(\1)", page)  # the site's code blocks are narrower
@@ -48,7 +46,7 @@ def test_the_readme_explains_every_stage_of_its_programs():
 
 def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text(TRAIN)
+    (tmp_path / "train.py").write_text(SETUP + ATTACH)
     arguments = re.search(r"`torchrun (.*?)`", TEXT)[1].split()
     output = run("-m", "torch.distributed.run", *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
     assert re.fullmatch(r"loss 0\.00\d\d", "\n".join(re.findall(r".*loss.*", output))), output
@@ -64,13 +62,45 @@ def take_first_step(program):
 
 @on_ranks(2, edit=EDITED)
 def test_the_readme_example_averages_gradients_across_ranks(rank: int, n: int, edit: str):
-    local, _ = take_first_step(replace_call(TRAIN, ""))
+    batches = 4 if "micro_batches" in EDITED[edit] else 1
+    local, _ = take_first_step(SETUP + f"(compute_loss(model) / {batches}).backward()\n" * batches)
     mean = torch.stack(gather_objects(local)).mean(0)
-    assert (local - mean).abs().max() > 1
+    assert (local - mean).abs().max() > 0.3
     assert mean.abs().max() > 2  # so the result shows whether the custom stage has run
     grads, params = take_first_step(EDITED[edit])
     torch.testing.assert_close(grads, mean.clamp(-1, 1) if edit.endswith("stage") else mean, rtol=0, atol=0.08)
     assert torch.equal(*gather_objects(params))
+
+
+@on_ranks(2)
+def test_the_loop_with_accumulation_sends_once_per_step(rank: int, n: int):
+    sent = []
+    for loop in (CALL, ATTACH):
+        with pc.traffic() as traffic:
+            take_first_step(SETUP + loop.replace("optimizer)", 'optimizer, replicas="trust")'))
+        sent.append(traffic.bytes)
+    assert sent[0] == sent[1] > 0
+
+
+def test_the_warnings_below_the_table_of_stages_hold():
+    generator = torch.Generator().manual_seed(0)
+    grads = [torch.randn(4096, generator=generator) for _ in range(4)]
+    bucketize, shard, compress, reducer = pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg()
+    custom = pc.stateless(lambda tree: tree)
+
+    def count_bytes(*stages):
+        return pc.simulate(pc.chain(*stages), grads, nodes=[0, 0, 1, 1]).bytes[0]
+
+    advised = count_bytes(bucketize, shard, compress, reducer)
+    assert count_bytes(bucketize, custom, shard, compress, reducer, custom) == advised
+    assert count_bytes(bucketize, shard, compress, reducer, pc.ring_reduce()) == advised + count_bytes(pc.ring_reduce())
+    assert count_bytes(bucketize, compress, shard, reducer) < advised  # it also compresses within the nodes
+    for stage in (bucketize, custom):
+        with pytest.raises(pc.PipelineError, match="cannot run inside shard"):
+            count_bytes(shard, stage, reducer)
+    for stage in (bucketize, shard, compress):
+        with pytest.raises(pc.PipelineError, match="has no reducer after it"):
+            count_bytes(reducer, stage)
 
 
 def test_the_long_description_has_no_relative_links(tmp_path, monkeypatch):

@@ -26,7 +26,7 @@ from tests.support.ranks import on_ranks
 STEPS = 3
 PROGRAMS = {
     **{f"README, {edit}": program for edit, program in readme.EDITED.items()},
-    **{f"quickstart, {edit}": program for edit, program in {"loop": quickstart.TRAIN, **quickstart.EDITED}.items()},
+    **{f"quickstart, {edit}": program for edit, program in quickstart.EDITED.items()},
     **{name: (ROOT / "examples" / name).read_text("utf-8") for name in ("custom_loop.py", "custom_stage.py")},
 }
 GUIDES = [page for page in PAGES if any("init_process_group" in block.text for block in read_blocks(page, "python"))]
@@ -40,19 +40,21 @@ class PartlyUsed(nn.Linear):
         self.bias.requires_grad_(False)
         self.unused, self.rare = nn.Parameter(torch.ones(2)), nn.Parameter(torch.full((1,), 5.0))
         self.storages: list[StorageWeakRef] = []
+        self.batches: list[tuple[Tensor, Tensor]] = []
         self.has_kept_gradients = False
 
     def forward(self, inputs: Tensor) -> Tensor:
         self.has_kept_gradients |= not all(storage.expired() for storage in self.storages)
         outputs = super().forward(inputs) + (self.rare if dist.get_rank() == 1 else 0)
-        self.inputs, self.outputs = inputs.double(), outputs.detach().double()
+        self.batches.append((inputs.double(), outputs.detach().double()))
         return outputs
 
     def compute_local_gradient(self) -> Tensor:
-        """Return the gradients of `weight` and `rare` for the last batch, in closed form."""
+        """Return the gradients of `weight` and `rare` for the micro-batches of this step, in closed form."""
+        inputs, outputs = map(torch.cat, zip(*self.batches, strict=True))
         solution = torch.tensor([1, -2, 3] if self.in_features == 3 else [1] * self.in_features).double()
-        errors = 2 * (self.outputs[:, 0] - self.inputs @ solution) / len(self.inputs)
-        return torch.cat([errors @ self.inputs, errors.sum(0, keepdim=True) * (dist.get_rank() == 1)])
+        errors = 2 * (outputs[:, 0] - inputs @ solution) / len(inputs)
+        return torch.cat([errors @ inputs, errors.sum(0, keepdim=True) * (dist.get_rank() == 1)])
 
 
 def run_program(name: str, model: PartlyUsed) -> None:
@@ -75,6 +77,7 @@ def test_a_program_averages_with_frozen_and_unused_parameters_on_two_nodes(rank:
     def record_step(*_: object) -> None:
         assert model.bias.grad is model.unused.grad is None
         steps.append((model.compute_local_gradient(), torch.cat([model.weight.grad[0], model.rare.grad]).double()))
+        model.batches.clear()
         model.storages.append(StorageWeakRef(model.weight.grad.untyped_storage()))
 
     variables = {"GROUP_RANK": str(rank // 2), "LOCAL_WORLD_SIZE": "2"}

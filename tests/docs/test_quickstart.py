@@ -1,11 +1,11 @@
-"""The quickstart's train.py prints what the page shows, also after each edit that the docs describe."""
+"""The quickstart's programs print what the page shows, also in the variants that the docs describe."""
 
 import re
 import shlex
 
 import pytest
 
-from tests.docs.edits import add_before_loop, paste_in_order, replace_call
+from tests.docs.edits import add_before_loop, replace_call
 from tests.docs.test_front_pages import HOOK, STAGE
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
@@ -13,23 +13,25 @@ from tests.support.platforms import LOOPBACK
 from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
-TRAIN, ATTACH = (block.text for block in read_blocks(PAGE, "py"))
+ATTACH, TRAIN = (block.text for block in read_blocks(PAGE, "py"))
 COMMAND, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
 INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", (DOCS / "concepts.md").read_text(encoding="utf-8"))
 WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")
+REGISTER_HOOK = HOOK.partition("for step")[0]
 EDITED = {
+    "loop": TRAIN,
     "state": add_before_loop(WITH_FEEDBACK.replace('grads = pipeline(grads, missing="zeros")', UPDATE), INIT + "\n"),
-    "hook": replace_call(TRAIN, HOOK),
+    "hook": replace_call(TRAIN, REGISTER_HOOK),
     "stage": add_before_loop(TRAIN, STAGE),
-    "hook and stage": paste_in_order(TRAIN, STAGE, HOOK),
-    "attach": replace_call(TRAIN, ATTACH),
-    "attach to DDP": replace_call(TRAIN, HOOK.splitlines(keepends=True)[0] + ATTACH),
+    "hook and stage": replace_call(add_before_loop(TRAIN, STAGE), REGISTER_HOOK),
+    "attach": re.sub(r".*DistributedDataParallel.*", "", ATTACH),
+    "attach to DDP": ATTACH.replace("handle.no_sync", "model.no_sync"),
 }
 
 
 def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text(TRAIN)
+    (tmp_path / "train.py").write_text(ATTACH)
     program, *arguments = shlex.split(COMMAND)
     assert program == "torchrun"
     assert OUTPUT in run("-m", "torch.distributed.run", *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)

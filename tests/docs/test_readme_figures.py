@@ -1,4 +1,4 @@
-"""Each figure in the README's prose follows from a generated table."""
+"""Each figure in the README's prose follows from a table or a stored result."""
 
 import re
 from pathlib import Path
@@ -6,6 +6,7 @@ from statistics import median
 
 import pytest
 
+from benchmarks.harness.hooks import read_results
 from tests.support.pages import DOCS, ROOT
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -35,23 +36,40 @@ def format_gain(ratios: list[float]) -> str:
 
 
 def describe_slow_link() -> str:
-    (ours,) = read_cells(BENCHMARKS, "link_speed", '`"sqrt8"`', "200 Mbit/s")
-    (stock,) = read_cells(BENCHMARKS, "link_speed", "torch's bf16 hook", "200 Mbit/s")
+    (ours,) = read_cells(BENCHMARKS, "link_speed", '`"sqrt8"`', "500 Mbit/s")
+    (stock,) = read_cells(BENCHMARKS, "link_speed", "torch's bf16 hook", "500 Mbit/s")
     return f"is {format_gain([ours / stock])} shorter than with torch's bf16 hook"
 
 
 def describe_tiny_model() -> str:
-    columns = [f'{model}, `"{name}"`' for model in ("DDP", "Plain module") for name in ("dense", "sqrt8")]
-    ratios = [ratio for column in columns for ratio in read_cells(BENCHMARKS, "shapes", "10,000 parameters", column)]
-    return f"takes {round(min(ratios), 1):g} to {round(max(ratios), 1):g} times as long as plain DDP's"
+    race = min(read_results("fast_links")["shapes"]["races"], key=lambda race: median(race["ddp"]))
+    stock = 1000 * median(race["ddp"])
+    costs = [1000 * median(seconds) - stock for name, seconds in race.items() if name != "ddp"]
+    link = "[tiny model's step](docs/benchmarks.md#other-models)"
+    return f"adds {min(costs):.1f} to {max(costs):.1f} ms to a {link}, which takes {stock:.1f} ms with plain DDP"
+
+
+def describe_ring_error() -> str:
+    page = (DOCS / "compression.md").read_text(encoding="utf-8")
+    ((ring, all_to_all),) = re.findall(r'`"sqrt4"` \| 32 \| (\d+ %) \| (\d+ %)', page)
+    return f"is {ring}, against {all_to_all} with"
+
+
+def format_predicted_gain(row: str) -> str:
+    return format_gain(read_cells(DOCS / "predictions.md", "predicted_ratios", row, '`"sqrt8"`'))
 
 
 def describe_a100s() -> str:
-    eight, four = (
-        format_gain(read_cells(DOCS / "predictions.md", "predicted_ratios", "Llama .*, A100, 25 Gbit/s", column))
-        for column in ('`"sqrt8"`', '`"sqrt4"`')
-    )
-    return f'{eight} shorter than torch\'s in bf16 with `"sqrt8"`, and {four} with `"sqrt4"`'
+    return f"A100s at 25 Gbit/s, with `attach` | {format_predicted_gain('Llama 1B, DDP, A100, 25 Gbit/s')} shorter"
+
+
+def describe_4090s() -> str:
+    return f"4090s at 25 Gbit/s, with `attach` | {format_predicted_gain('Llama 1B, DDP, 4090')} shorter"
+
+
+def describe_small_model() -> str:
+    ratios = read_cells(PREDICTIONS, "readme_chain_small", "ResNet-50, 2 x 4 4090s.*", '`attach("sqrt8")`')
+    return f"up to {max(ratios):g} times as long"
 
 
 def read_chain_steps(column: str) -> list[float]:
@@ -59,23 +77,41 @@ def read_chain_steps(column: str) -> list[float]:
     return [ratio for table in tables for ratio in read_cells(PREDICTIONS, table, ".*", column)]
 
 
-def describe_worst_cases() -> str:
+def describe_worst_case() -> str:
     ring = max(read_cells(PREDICTIONS, "readme_chain_gpt2", "GPT-2, .* H100s", "Hook, ring"))
     assert ring == max(ratio for column in ("Hook", "Hook, ring", "Loop") for ratio in read_chain_steps(column))
+    return f"up to {ring:g} times as long"
+
+
+def describe_missing_shard() -> str:
     flat = max(read_cells(PREDICTIONS, "readme_chain_llama", ".*", "Hook, no `shard()`"))
-    return f"{ring:g} times as long (GPT-2, ring, H100s), or {flat:g} times without `shard()`"
+    return f"{flat:g} times as long"
 
 
 def describe_direct_call() -> str:
     return f"is usually predicted to be {'slower' if median(read_chain_steps('Loop')) > 1 else 'faster'} than"
 
 
-CLAIMS = (describe_slow_link, describe_tiny_model, describe_a100s, describe_worst_cases, describe_direct_call)
+SLOWDOWNS = (describe_small_model, describe_worst_case, describe_missing_shard)
+CLAIMS = (
+    describe_slow_link,
+    describe_tiny_model,
+    describe_ring_error,
+    describe_a100s,
+    describe_4090s,
+    describe_direct_call,
+    *SLOWDOWNS,
+)
 
 
 @pytest.mark.parametrize("describe", CLAIMS)
 def test_a_figure_of_the_readme_follows_from_its_table(describe):
     assert describe() in README
+
+
+@pytest.mark.parametrize("describe", SLOWDOWNS)
+def test_a_predicted_slowdown_is_on_the_page_that_the_readme_links(describe):
+    assert describe() in (DOCS / "predictions.md").read_text(encoding="utf-8")
 
 
 def test_the_readme_has_no_other_percentage_or_factor():

@@ -2,6 +2,9 @@
 
 import re
 
+import pytest
+import torch
+
 import ptcollect as pc
 from ptcollect.parsing import SHORT_NAMES
 from tests.support.pages import DOCS, ROOT
@@ -20,6 +23,18 @@ def test_documented_gossip_steps_to_consensus_match_the_computed_values():
     assert rows
     for name, *steps in rows:
         assert [str(pc.rounds_to_consensus(name, n, 1e-9)) for n in (8, 6)] == steps, name
+
+
+def test_documented_errors_of_the_reducers_match_a_simulation():
+    page = (DOCS / "compression.md").read_text(encoding="utf-8")
+    rows = re.findall(r'^\| `"(\w+)"` \| (\d+) \| (\d+) % \| (\d+) % \|$', page, re.MULTILINE)
+    assert rows
+    for codec, ranks, *percentages in rows:
+        grads = torch.randn(int(ranks), 16384, generator=torch.Generator().manual_seed(0))
+        for reducer, percentage in zip((pc.ring_reduce(), pc.all_to_all_avg()), percentages, strict=True):
+            result = pc.simulate(pc.chain(pc.compress(codec), reducer), list(grads)).trees[0]
+            error = (result - grads.mean(0)).norm() / grads.mean(0).norm()
+            assert 100 * error.item() == pytest.approx(int(percentage), abs=0.6)
 
 
 def test_the_listed_environment_variables_are_those_of_the_package():
