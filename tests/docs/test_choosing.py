@@ -23,6 +23,7 @@ from tests.support.platforms import needs_torch
 from tests.support.ranks import on_ranks
 
 PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
+SCRATCH, TUNING = "### Slower links: training from scratch", "### Slower links: fine-tuning"
 
 
 def read_recommended(start, end):
@@ -32,24 +33,24 @@ def read_recommended(start, end):
 
 
 def test_generally_recommended_pipelines_are_plan_defaults_and_need_no_extra_training_steps():
-    for pipeline in read_recommended("**Most training**", "**At a small cost"):
+    for pipeline in read_recommended("### Most jobs", SCRATCH) - {pc.parse("sqrt4")}:
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
 
 
 def test_recommended_pipelines_that_need_extra_steps_were_benchmarked():
-    assert read_recommended("**At a small cost", "**From scratch**") <= set(map(pc.parse, further_steps.PIPELINES))
+    assert read_recommended("### Most jobs", SCRATCH) <= set(map(pc.parse, ["dense", *further_steps.PIPELINES]))
 
 
 def test_pipelines_recommended_for_training_from_scratch_were_benchmarked():
     measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
     measured |= {pc.parse(contender.pipeline) for contender in race.CONTENDERS.values() if contender.pipeline}
-    assert read_recommended("**From scratch**", "**Fine-tuning**") <= measured
+    assert read_recommended(SCRATCH, TUNING) <= measured
 
 
 def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
-    recommended = read_recommended("**Fine-tuning**", "The evidence comes")
+    recommended = read_recommended(TUNING, "### When one node")
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
@@ -100,7 +101,7 @@ def read_gpu_advice():
     jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
     for row in rows:
         gpu, _, *cells = (re.sub('[`"]', "", cell).strip() for cell in row.split("|")[1:-1])
-        advice |= {f"{job}, {gpu}": cell for job, cell in zip(jobs, cells, strict=True) if cell}
+        advice |= {f"{job}, {gpu}": cell for job, cell in zip(jobs, cells, strict=True) if cell != "not simulated"}
     return advice
 
 
@@ -123,7 +124,7 @@ def test_gpu_recommendations_match_the_plan_command(title, advice):
 def list_ratios():
     """Yield a ratio near each end of each row, with the row's pipeline and whether it is for fine-tuning."""
     for row in re.finditer(r"^\| (?:Below|([\d.]+) to) ([\d.]+) \| `.([^`]+).`", PAGE, re.MULTILINE):
-        is_tuning = row.start() > PAGE.index("**Fine-tuning**")
+        is_tuning = row.start() > PAGE.index(TUNING)
         for ratio in (1.15 * float(row[1] or 0.01), float(row[2]) / 1.15):
             yield pytest.param(8, ratio, row[3], is_tuning, id=f"{ratio:.3g}-{is_tuning}")
 
