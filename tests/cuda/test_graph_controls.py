@@ -1,5 +1,9 @@
 """Tests the CUDA graphs of the stand-in GPUs: replays repeat the device's work, and invalid captures fail."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -7,6 +11,7 @@ import torch.distributed as dist
 from ptcollect import codecs
 from tests.cuda.graphs import capture_graph
 from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.standins import findings
 from tests.cuda.standins.counters import read_counters
 from tests.support.hops import KEY
 
@@ -88,3 +93,68 @@ def check_invalid_capture(rank, n, mistake, message):
 )
 def test_an_invalid_capture_fails(mistake, message):
     run_on_gpus(1, check_invalid_capture, backend=None, mistake=mistake, message=message)
+
+
+def check_mode(rank, n, mode, is_own_thread, is_refused):
+    x, event = torch.ones(4, device="cuda"), torch.cuda.current_stream().record_event()
+    refusal = pytest.raises(RuntimeError, match="captur") if is_refused else nullcontext()
+    capture = torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode=mode)
+    with findings.capture("capture") as found, ThreadPoolExecutor(1) as pool, refusal, capture:
+        x.mul_(2)
+        if is_own_thread:
+            event.synchronize()
+        else:
+            pool.submit(event.synchronize).result()
+    assert [each.text for each in found] == ["cudaEventSynchronize during a capture"] * is_refused
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_own_thread", "is_refused"),
+    [("global", False, True), ("thread_local", True, True), ("thread_local", False, False), ("relaxed", True, False)],
+)
+def test_the_mode_of_a_capture_decides_which_threads_may_make_unsafe_calls(mode, is_own_thread, is_refused):
+    run_on_gpus(1, check_mode, backend=None, mode=mode, is_own_thread=is_own_thread, is_refused=is_refused)
+
+
+def check_events_and_uploads(rank, n):
+    x, source = torch.ones(4, device="cuda"), torch.ones(4).pin_memory()
+    earlier = torch.cuda.current_stream().record_event()
+
+    def upload():
+        x.copy_(source, non_blocking=True)
+        return torch.cuda.current_stream().record_event()
+
+    graph, captured = capture_graph(upload)
+    with findings.capture("capture") as found:
+        source.zero_()
+        graph.replay()
+        with pytest.raises(RuntimeError, match="captur"):
+            captured.query()
+        with pytest.raises(RuntimeError, match="captur"):
+            capture_graph(earlier.wait)
+    assert [each.text for each in found] == [
+        "the pinned source of a captured copy was freed or overwritten",
+        "cudaEventQuery on an event of a finished capture",
+        "a captured stream waits for an event outside the capture",
+    ]
+
+
+def test_events_cannot_cross_the_boundary_of_a_capture_and_changed_uploads_are_reported():
+    run_on_gpus(1, check_events_and_uploads, backend=None)
+
+
+def check_closing(rank, n):
+    x = torch.ones(4, device="cuda")
+    dist.all_reduce(x)
+    graph, _ = capture_graph(lambda: dist.all_reduce(x))
+    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(rank,)) as pool:
+        closing = pool.submit(dist.destroy_process_group)
+        while not (closing.done() or read_counters()["nccl waits for a graph"]):
+            time.sleep(0.01)
+        assert not closing.done()
+        del graph
+        closing.result()
+
+
+def test_closing_a_communicator_waits_until_its_graphs_are_destroyed():
+    run_on_gpus(2, check_closing)

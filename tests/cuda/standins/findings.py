@@ -5,6 +5,7 @@ A finding is printed and appended to the file STANDIN_LOG, which fails the runni
 - "race": two accesses to device memory, one of them a write, that no event orders.
 - "stray context": a rank has created a context on a second GPU.
 - "early abort": a communicator was aborted with launches that the host had not seen finish.
+- "capture": CUDA forbids a call during or after a capture, or a replay would not repeat the captured work.
 - "nccl error": NCCL would have rejected a call.
 - "kernel without values": the stand-ins cannot compute a kernel, so its results are wrong.
 """
