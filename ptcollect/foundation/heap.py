@@ -26,15 +26,21 @@ def has_grad_scaler() -> bool:
 
 
 def list_grad_scalers() -> list[Any]:
-    """Return the enabled GradScalers of this process. The heap is searched only when there may be a new one."""
+    """Return the enabled GradScalers of this process."""
+    return list(filter(_is_enabled, list_instances(torch.amp.GradScaler)))
+
+
+def list_instances(base: type) -> list[Any]:
+    """Return the instances of `base`. The heap is searched only when there may be a new one."""
+    references, earlier_counts = _searches.setdefault(base, ([], []))
     # Each instance holds a reference to its class.
-    counts = [sys.getrefcount(each) for each in list_classes(torch.amp.GradScaler)]
-    scalers: list[Any] = [reference() for reference in _scalers]
-    if counts != _reference_counts or None in scalers:
-        scalers += find_instances(torch.amp.GradScaler)  # ``gc.freeze()`` may have hidden the known ones
-        scalers = list({id(each): each for each in scalers if each is not None}.values())
-        _scalers[:], _reference_counts[:] = map(weakref.ref, scalers), counts
-    return [scaler for scaler in scalers if _is_enabled(scaler)]
+    counts = [sys.getrefcount(each) for each in list_classes(base)]
+    instances: list[Any] = [reference() for reference in references]
+    if counts != earlier_counts or None in instances:
+        instances += find_instances(base)  # ``gc.freeze()`` may have hidden the known ones
+        instances = list({id(each): each for each in instances if each is not None}.values())
+        references[:], earlier_counts[:] = map(weakref.ref, instances), counts
+    return instances
 
 
 def _is_enabled(scaler: Any) -> bool:
@@ -52,5 +58,5 @@ def list_classes(base: type) -> list[type]:
     return classes
 
 
-_scalers: list[weakref.ref[Any]] = []
-_reference_counts: list[int] = []
+_searches: dict[type, tuple[list[weakref.ref[Any]], list[int]]] = {}
+"""The instances that the last search for each class found, and the reference counts of the classes at that time."""

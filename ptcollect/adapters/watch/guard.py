@@ -26,6 +26,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
+from ptcollect.interpreters.step.meter import Meter, can_watch_loop
 
 _WITNESSES = 4  # parameters whose gradients are watched
 _QUIET_SIGNALS = 2  # signals that are ignored before the weights are sampled
@@ -43,12 +44,16 @@ class Guard(StepListener):
         model: the attached module.
         count_steps: returns a value that changes whenever the adapter has handled a step.
         advice: the fix that the warning suggests if `count_steps` stops changing.
+        meter: the counters of the adapter's calls, if a CUDA graph can capture those.
     """
 
-    def __init__(self, claim: Claim, model: nn.Module, count_steps: Callable[[], Hashable], advice: str) -> None:
+    def __init__(
+        self, claim: Claim, model: nn.Module, count_steps: Callable[[], Hashable], advice: str, meter: Meter | None
+    ) -> None:
         super().__init__()
         self._claim, self._model, self._count_steps, self._advice = claim, model, count_steps, advice
-        self._count = count_steps()
+        self._meter = meter
+        self._count = self._sampled_count = count_steps()
         self._signals: dict[int, int] = {}
         self._courses: defaultdict[int, Course] = defaultdict(Course)
         self._optimizer_steps: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -108,10 +113,12 @@ class Guard(StepListener):
         if (count := self._count_steps()) != self._count:
             self._count = count
             self._signals.clear()
-            self._courses.clear()
         signals = self._signals[source] = self._signals.get(source, 0) + 1
-        if signals <= _QUIET_SIGNALS or "silent" in self._reported:
+        if signals <= _QUIET_SIGNALS or "silent" in self._reported or not can_watch_loop(self._meter):
             return
+        if count != self._sampled_count:
+            self._sampled_count = count
+            self._courses.clear()
         witnesses = choose_witnesses(list_weights(), _WITNESSES)
         if witnesses and self._courses[source].count_changes(Sample(witnesses)) >= _CHANGES:
             self.warn(

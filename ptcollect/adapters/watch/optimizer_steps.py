@@ -26,6 +26,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.methods import Patch, wrap_method
 from ptcollect.foundation.torch_internals.optimizers import list_running_steps, runs_step_hooks
+from ptcollect.interpreters.step.meter import can_watch_loop
 
 _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 _UNWATCHED_CLOSURES = (torch.nn.Module, Container, Iterable, Sized, AbstractContextManager)  # a proxy would differ
@@ -92,6 +93,9 @@ class StepListener:
     def after_step(self, optimizer: Any) -> None:
         """Handle the end of a step."""
 
+    def note_captured_step(self, optimizer: Any) -> None:
+        """Handle a step that a CUDA graph is capturing. No other method is called for it, or for its replays."""
+
     def note_inner(self, optimizer: Optimizer) -> None:
         """Handle an optimizer that steps inside another."""
 
@@ -122,12 +126,18 @@ def _begin_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any], i
     """Notify the listeners, and return the arguments of the step, with a closure that notifies them too."""
     closure = args[1] if len(args) > 1 else kwargs.get("closure")  # the first is `self`
     listeners = _find_listeners(optimizer, in_hook=in_hook)
+    if listeners and not can_watch_loop():
+        for listener in listeners:
+            listener.note_captured_step(optimizer)
+        return args, kwargs
     for listener in listeners:
         listener._has_stepped, listener.has_closure = True, callable(closure)
         listener.before_step(optimizer)
         listener._stepping = optimizer
+    if not callable(closure):
+        return args, kwargs
     watchers = [listener for listener in listeners if listener.watches_closure(optimizer)]
-    if not watchers or not callable(closure) or isinstance(closure, _UNWATCHED_CLOSURES):
+    if not watchers or isinstance(closure, _UNWATCHED_CLOSURES):
         return args, kwargs
     closure = _WatchedClosure(closure, functools.partial(_end_closure, optimizer, watchers))
     return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": closure})

@@ -15,6 +15,7 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.torch_internals import graph_task, is_held_by_torch, tensor_version
 from ptcollect.interpreters.runtime.notices import Progress
+from ptcollect.interpreters.step.meter import can_watch_loop
 
 _WITNESSES = 2  # parameters whose gradients are watched
 _CANDIDATES = 8  # of which the smallest are taken, because their gradients are kept until the step
@@ -76,7 +77,8 @@ class PassCounter:
         if task != self._task:
             self._task, self._passes = task, self._passes + 1
             earlier = self._unused.get(param)
-            if earlier is not None and (earlier[0] is not grad or version > earlier[1] + 1):
+            was_cleared = earlier is not None and (earlier[0] is not grad or version > earlier[1] + 1)
+            if was_cleared and can_watch_loop():
                 self._has_dropped, self.dropped = True, self.dropped + 1
                 if (on_drop := self._on_drop()) is not None:
                     on_drop()

@@ -93,7 +93,7 @@ class RoundGuard(Guard):
         self.accesses = 0
         """Grows whenever the model is saved or loaded."""
         self._witnesses: list[Tensor] = []
-        super().__init__(claim, model, partial(RoundGuard._count_updates, weakref.proxy(self)), _ADVICE)
+        super().__init__(claim, model, partial(RoundGuard._count_updates, weakref.proxy(self)), _ADVICE, meter=None)
 
     def _count_updates(self) -> object:
         return object() if self._is_updating else self._updates  # within one step of LBFGS the weights change often

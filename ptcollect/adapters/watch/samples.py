@@ -28,8 +28,8 @@ class Sample:
     """A snapshot of a few elements of each of `tensors`, copied to the host asynchronously."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
-        parts = [_pick_elements(local(tensor).detach()) for tensor in tensors] or [torch.empty(0, device="cpu")]
-        self.sizes = [len(part) for part in parts]
+        parts = list(map(_pick_elements, tensors)) or [torch.empty(0, device="cpu")]
+        self.sizes = list(map(Tensor.numel, parts))
         device, current = parts[0].device, accelerator.current_accelerator()
         has_streams = current is not None and device.type == current.type
         values = torch.cat([part.to(device, torch.float32, non_blocking=has_streams) for part in parts])
@@ -43,7 +43,7 @@ class Sample:
 
     def read(self) -> Tensor:
         """Return the elements as one float32 vector on the CPU."""
-        if not self.has_arrived and self._copied is not None:
+        if self._copied is not None and not self._copied.query():
             self._copied.synchronize()
         return self._values
 
@@ -91,6 +91,7 @@ class WeightMarks:
         return any(id(param) in ids and not torch.equal(before, now) for param, before, now in pairs)
 
 
-def _pick_elements(data: Tensor) -> Tensor:
+def _pick_elements(tensor: Tensor) -> Tensor:
+    data = local(tensor).detach()
     stride = data.numel() // _ELEMENTS | 1  # odd, to reach all columns of a matrix
     return data.as_strided((data.numel() // stride,), (stride,))  # in memory order: reshape could copy everything

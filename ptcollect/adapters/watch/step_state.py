@@ -17,8 +17,9 @@ The watcher has three modes, and never returns to an earlier one:
     rolling back  The first mode of a stateful pipeline: `_is_active` and `_rolls_back`.
     watching      Only `_is_active`. Every pass updates the state, and a discarded one warns. It follows a marked
                   checkpoint, or a change of the weights without a step, if nothing has been discarded yet.
-    off           Not `_is_active`. It follows that warning, any other sign of copied gradients, or `stop`. A stateless
-                  pipeline starts here. An edit of a DTensor gradient in place only warns, and changes no mode.
+    off           Not `_is_active`. It follows that warning, any other sign of copied gradients, a captured optimizer
+                  step, or `stop`. A stateless pipeline starts here. An edit of a DTensor gradient in place only warns,
+                  and changes no mode.
 
 In the first mode, once its optimizer is known, a gradient is either settled or pending (in `_pending`):
 
@@ -60,7 +61,7 @@ from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import extend_header, find_in_header
 from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
 from ptcollect.foundation.torch_internals import graph_task
-from ptcollect.interpreters.step.meter import Meter
+from ptcollect.interpreters.step.meter import Meter, can_watch_loop
 from ptcollect.stages.pipeline import Pipeline
 
 SMALL_MODEL = 1 << 23
@@ -185,6 +186,8 @@ class StepState(StepListener):
         if not self._pending or (task := graph_task()) == self._checked_task != -1:
             return
         self._checked_task = task
+        if not can_watch_loop():
+            return
         self._check_mixing(self._rolled_back.values())
         self._mixing = MixingCheck({})  # this pass adds to the gradients
         held, cleared = set[str]().union(*self._list_held()), self._find_cleared()
@@ -269,6 +272,10 @@ class StepState(StepListener):
             self._stop_rolling_back(_OTHER_UPDATE)
         if not self.has_closure:  # a closure may still clear the gradients
             self.after_closure(optimizer)
+
+    def note_captured_step(self, optimizer: Any) -> None:
+        if self._is_trained_by(optimizer):  # replays will use gradients without a sign
+            self._is_active, self._pending, self._earlier = False, {}, {}
 
     def watches_closure(self, optimizer: Any) -> bool:
         return self._is_active and optimizer in self._optimizers

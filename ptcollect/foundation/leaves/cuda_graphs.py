@@ -6,13 +6,14 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.errors import PeerLostError, PipelineError, warn_caller
 from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.options import read_weight
 
 _FIX = (
-    "synchronize outside the graph, for example by capturing only the model with torch.cuda.make_graphed_callables or "
-    'torch.compile(mode="reduce-overhead")'
+    'capture only the model, with torch.cuda.make_graphed_callables or torch.compile(mode="reduce-overhead"), or '
+    "capture forward and backward of a plain module without attach, and call sync_grads after each replay. Do not "
+    "assign to .grad between replays, because the graph keeps writing to the old tensors"
 )
 
 
@@ -33,7 +34,7 @@ def read_captured_weight(weight: Any) -> Any:
     if callable(weight):
         warn_caller(
             "weight: the function is not called again when a CUDA graph is replayed, so every replay uses the present "
-            "weights; if they change between steps, synchronize outside the graph",
+            "weights; if they change between steps, capture only the model, with torch.cuda.make_graphed_callables",
             RuntimeWarning,
         )
     return value
@@ -41,4 +42,6 @@ def read_captured_weight(weight: Any) -> Any:
 
 def is_capture_error(error: RuntimeError) -> bool:
     """Return whether torch or CUDA has rejected an operation because the current stream is being captured."""
+    if isinstance(error, PeerLostError) and error.gone:  # its advice mentions the capture
+        return False
     return "captur" in str(error).lower() and is_capturing()

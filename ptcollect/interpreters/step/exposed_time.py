@@ -14,7 +14,7 @@ import torch
 from ptcollect.foundation.leaves.events import get_current_stream, has_streams, is_capturing, select_device
 from ptcollect.foundation.profiling import span
 from ptcollect.foundation.torch_internals import profiling
-from ptcollect.interpreters.step.meter import Meter, list_meters, lock
+from ptcollect.interpreters.step.meter import Meter, can_watch_loop, list_meters, lock, record_capture
 
 _BATCH = 64  # waits that are read together
 
@@ -36,6 +36,7 @@ class WaitTimer:
         if device.type not in ("cpu", "meta"):
             if is_capturing():  # the replays of a graph cannot be timed
                 self._start = math.nan
+                record_capture(meter)  # FSDP2 may reduce without a pipeline call
             elif has_streams(device):
                 self._module: Any = getattr(torch, device.type)
                 self._stream = get_current_stream(device)
@@ -87,7 +88,7 @@ def time_launch(meter: Meter, device: torch.device) -> AbstractContextManager[No
 def read_events() -> set[Meter]:
     """Count the waits that the device has finished, without blocking. Return the meters that have further ones."""
     with lock:
-        for device, waits in () if is_capturing() else list(_unread.items()):
+        for device, waits in list(_unread.items()) if _unread and can_watch_loop() else ():
             try:
                 with select_device(device):
                     while waits and waits[0][1].query():

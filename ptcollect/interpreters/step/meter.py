@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.interpreters.step.traffic import Traffic
 
 
@@ -26,6 +27,8 @@ class Meter:
     dense_bytes: float = 0.0
     """The bytes that an uncompressed mean at every step would have sent."""
     dense_bytes_between_nodes: float = 0.0
+    is_captured: bool = False
+    """Whether a CUDA graph has captured one of the calls. Its replays are not counted."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the counters that belong to the stored format of a pickled hook."""
@@ -44,6 +47,22 @@ process_meter = Meter()
 def list_meters(meter: Meter | None) -> list[Meter]:
     """Return the meters that count a call: that of the process, and `meter` if a handle makes the call."""
     return [process_meter] if meter is None else [process_meter, meter]
+
+
+def record_capture(meter: Meter | None) -> None:
+    """Record that a CUDA graph is capturing a call, for the process and in `meter`."""
+    for each in list_meters(meter):
+        each.is_captured = True
+
+
+def can_watch_loop(meter: Meter | None = None) -> bool:
+    """Return whether a check of the training loop may read the device, and rely on the calls that `meter` counts.
+
+    During a capture, CUDA forbids querying an event, and freeing a pinned sample would record one in the graph.
+    After a call has been captured, replays can repeat it without running any Python.
+    """
+    misses_replays = meter is not None and meter.is_captured
+    return not (misses_replays or is_capturing())
 
 
 def record_wait_time(seconds: float, meter: Meter | None = None) -> None:

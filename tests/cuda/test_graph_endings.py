@@ -1,0 +1,91 @@
+"""Tests that groups end and failed calls raise while a CUDA graph uses their communicators."""
+
+import gc
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.cuda.graphs import capture_graph
+from tests.cuda.process_groups import EAGER, connect, run_on_gpus
+from tests.cuda.standins.counters import read_counters
+from tests.gpu.devices import allow_aborts
+
+
+def check_destruction(rank, n, fate):
+    mean, x = pc.all_reduce(), torch.full((8,), 2.0 * rank, device="cuda")
+    mean(x)
+    graph, result = capture_graph(lambda: mean(x))
+    with torch.cuda.stream(torch.cuda.Stream(priority=-1)):  # no other stream waits for it
+        graph.replay()
+        replayed = torch.cuda.current_stream().record_event()
+    if fate == "deleted":
+        del graph
+    if fate == "frozen":
+        gc.freeze()
+    dist.destroy_process_group()
+    assert replayed.query()
+    assert result.tolist() == [1.0] * 8
+    assert read_counters()["nccl waits for a graph"] == 0
+    assert read_counters()["nccl communicators alive"] == (0 if fate == "deleted" else 1)
+
+
+@pytest.mark.parametrize("fate", ["alive", "frozen", "deleted"])
+def test_destroying_the_group_waits_for_replays_and_closes_what_no_graph_uses(fate):
+    run_on_gpus(2, check_destruction, environment=EAGER, fate=fate)
+
+
+def fail(grads):
+    raise torch.OutOfMemoryError("CUDA out of memory")
+
+
+def check_failure_in_capture(rank, n, has_launched):
+    mean, x = pc.all_reduce(), torch.full((8,), 2.0 * rank, device="cuda")
+    stages = (mean, pc.stateless(fail)) if has_launched else (pc.stateless(fail), mean)
+    mean(x)
+    with pytest.raises((torch.OutOfMemoryError, pc.PeerLostError), match="out of memory"):
+        capture_graph(lambda: pc.chain(*stages)(2 * x))
+    assert mean(x).tolist() == [1.0] * 8
+
+
+@pytest.mark.parametrize("has_launched", [False, True])
+def test_a_call_that_fails_in_a_capture_raises_and_eager_calls_continue(has_launched):
+    run_on_gpus(2, check_failure_in_capture, environment=EAGER, has_launched=has_launched)
+
+
+def check_eager_failure(rank, n):
+    mean, x = pc.all_reduce(), torch.full((8,), 2.0 * rank, device="cuda")
+    mean(x)
+    graph, _ = capture_graph(lambda: mean(x))
+    graph.replay()
+    allow_aborts()
+
+    def fail_on_rank_one(grads):
+        time.sleep(0.5 * rank)  # until rank 0 has launched
+        return fail(grads) if rank else grads
+
+    with pytest.raises((torch.OutOfMemoryError, pc.PeerLostError), match="out of memory"):
+        pc.chain(pc.stateless(fail_on_rank_one), mean)(x)
+    torch.cuda.synchronize()  # rank 0's all-reduce has no partner, so only an abort ends it
+    del graph
+    assert mean(x).tolist() == [1.0] * 8
+
+
+def test_an_eager_call_that_fails_beside_a_graph_raises_and_frees_the_gpu():
+    run_on_gpus(2, check_eager_failure, environment=EAGER)
+
+
+def check_lone_capture(rank, n):
+    connect()
+    mean, x = pc.all_reduce(), torch.ones(8, device="cuda")
+    mean(x)
+    if rank == 0:
+        with pytest.raises(pc.PeerLostError, match="All ranks must capture together"):
+            capture_graph(lambda: mean(2 * x))
+    dist.destroy_process_group()
+
+
+def test_a_rank_that_captures_alone_is_told_so():
+    run_on_gpus(2, check_lone_capture, backend=None, environment=EAGER)
