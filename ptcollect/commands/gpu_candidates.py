@@ -60,6 +60,7 @@ def compare_on_gpus(
     warn: bool = True,
     micro_batches: int = 1,
     frozen_params: int = 0,
+    with_stock: bool = True,
 ) -> list[Candidate]:
     """Predict the GPU cost of stock PyTorch and of each pipeline, and return the candidates, fastest first.
 
@@ -92,11 +93,12 @@ def compare_on_gpus(
             raise ValueError(f"--wrapper fsdp: expected a --world of at least 2 shards, got {world}")
         model = ShardedModel(params + frozen_params, params, world, group.link)
         sharded = FSDPJob(model, step, memory_bandwidth, speeds)
-        rows = [sharded.predict_line(STOCK, read_pipeline("dense"), weights=None)]
+        rows = [sharded.predict_line(STOCK, read_pipeline("dense"), weights=None)] if with_stock else []
         rows += [sharded.predict_line(name, pipeline, weights) for name, pipeline in pipelines]
     else:
         job = _Job(step, param_dtype, group, wrapper == "hsdp", memory_bandwidth, speeds)
-        rows = [job.predict_stock(), *itertools.starmap(job.predict_line, pipelines)]
+        rows = [job.predict_stock()] if with_stock else []
+        rows += itertools.starmap(job.predict_line, pipelines)
     return sorted((row if warn else replace(row, warnings=()) for row in rows), key=lambda row: row.seconds)
 
 

@@ -6,18 +6,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from ptcollect.commands.candidates import check_nodes
 from ptcollect.commands.measured_network import MeasuredNetwork, read_measured_network
 from ptcollect.foundation.sizes import parse_rate, parse_seconds
 from ptcollect.interpreters.planning.json_files import read_json
 from ptcollect.interpreters.planning.link import Link, TwoLevel, two_level
 
 INSIDE_BANDWIDTH = {"gloo": "100gbit", "nccl": "230GB/s"}  # for nccl, the bus bandwidth of an A100's NVLink
+_DEFAULTS = {"--bandwidth": "1gbit", "--latency": "1ms", "--overhead": "0s", "--inside-latency": "10us"}
 _BETWEEN = ("--bandwidth", "--latency", "--overhead")
 _INSIDE = ("--inside-bandwidth", "--inside-latency")
-_NVLINK_NOTE = (
-    "This assumes NVLink within a node. Without it, measure --inside-bandwidth with bench: "
-    "PCIe machines range from 3 to 46 GB/s."
-)
 _ONE_NODE_NOTE = (
     "There is one node, so this rate is used within it. If it is the bandwidth between nodes, also pass "
     "--inside-bandwidth."
@@ -30,6 +28,8 @@ class JobNetwork(NamedTuple):
     link: Link
     ranks_per_node: int | None
     notes: list[str]
+    defaults: dict[str, str]
+    """The values that are in use but were neither given nor measured, by their option."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,6 @@ class NetworkOptions:
     file: Path | None
     ranks_per_node: int | None
     backend: str
-    wrapper: str
     measured: dict[str, str] = field(default_factory=dict)
     """The values that ``bench`` found for other options."""
 
@@ -51,13 +50,14 @@ class NetworkOptions:
         Raises:
             ValueError: the file, or a value that is needed, is not valid.
         """
+        check_nodes(world, self.ranks_per_node)
         if self.file is None:
             return self._build_from_options(world)
         if measured := read_json(self.file, read_measured_network):
             return self._build_from_bench(measured, world)
         link = Link.load(self.file)
         if isinstance(link, TwoLevel) or not link.alike:
-            return JobNetwork(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE))
+            return JobNetwork(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE), {})
         network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)
         return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
 
@@ -86,8 +86,11 @@ class NetworkOptions:
         return options._add_nodes(self._read_between(), world)
 
     def _add_nodes(self, between: Link, world: int) -> JobNetwork:
+        uses_between = world > (self.ranks_per_node or 1) and "--link" not in self.given
+        defaults = self._select_defaults(*_BETWEEN) if uses_between else {}
         if self.ranks_per_node is None:
-            return JobNetwork(between, None, self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes."))
+            notes = self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes.")
+            return JobNetwork(between, None, notes, defaults)
         inside, notes = self._read_inside(), []
         has_inside_rate = "--inside-bandwidth" in self.given | self.measured
         if self.ranks_per_node == world:
@@ -97,38 +100,42 @@ class NetworkOptions:
             notes += self._note_unused((*_BETWEEN, "--link"), fix)
         if self.ranks_per_node == 1:
             notes += self._note_unused(_INSIDE, "Each node has one rank; pass --bandwidth and --latency.")
-        elif self.wrapper == "hsdp":
-            notes += self._note_unused(_INSIDE, "Under HSDP, include the traffic within a node in --compute.")
-        elif self.backend == "nccl" and not has_inside_rate:
-            notes.append(_NVLINK_NOTE)
-        return JobNetwork(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes)
+        else:
+            defaults |= self._select_defaults(*_INSIDE)
+        return JobNetwork(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes, defaults)
 
     def _build_one_node(self, link: Link, world: int) -> JobNetwork:
         """Return a single-node network in which `link`, from ``--bandwidth`` or ``--link``, connects the ranks."""
         has_inside_latency = "--inside-latency" in self.given
+        defaults = {}
         if has_inside_latency or not self._select("--latency", "--link"):
             link = replace(link, latency=self._read_inside().latency)
+            defaults = self._select_defaults("--inside-latency")
         notes = self._note_unused(("--latency",), "For one node, pass --inside-latency.") if has_inside_latency else []
         notes.append(_ONE_NODE_NOTE)
-        return JobNetwork(two_level(link, link, world), world, notes)
+        return JobNetwork(two_level(link, link, world), world, notes, defaults)
 
     def _read_between(self) -> Link:
-        texts = self.given | self.measured
+        texts = self._select_defaults(*_BETWEEN, *_INSIDE) | self.given | self.measured
         return Link(
-            parse_rate(texts.get("--bandwidth", "1gbit"), "--bandwidth"),
-            parse_seconds(texts.get("--latency", "1ms"), "--latency"),
-            parse_seconds(texts.get("--overhead", "0s"), "--overhead"),
+            parse_rate(texts["--bandwidth"], "--bandwidth"),
+            parse_seconds(texts["--latency"], "--latency"),
+            parse_seconds(texts["--overhead"], "--overhead"),
         )
 
     def _read_inside(self) -> Link:
-        texts = self.given | self.measured
+        texts = self._select_defaults(*_BETWEEN, *_INSIDE) | self.given | self.measured
         return Link(
-            parse_rate(texts.get("--inside-bandwidth", INSIDE_BANDWIDTH[self.backend]), "--inside-bandwidth"),
-            parse_seconds(texts.get("--inside-latency", "10us"), "--inside-latency"),
+            parse_rate(texts["--inside-bandwidth"], "--inside-bandwidth"),
+            parse_seconds(texts["--inside-latency"], "--inside-latency"),
         )
 
     def _select(self, *options: str) -> dict[str, str]:
         return {option: self.given[option] for option in options if option in self.given}
+
+    def _select_defaults(self, *options: str) -> dict[str, str]:
+        defaults = _DEFAULTS | {"--inside-bandwidth": INSIDE_BANDWIDTH[self.backend]}
+        return {option: defaults[option] for option in options if option not in self.given | self.measured}
 
     def _note_replaced(self, *options: str) -> list[str]:
         return self._note_unused(options, "The file describes that link; to set it yourself, leave out --link.")

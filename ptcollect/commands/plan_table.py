@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from ptcollect.commands.candidates import Candidate
-from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.commands.job import PlanJob
-from ptcollect.commands.quantities import duration, format_number
+from ptcollect.commands.choices import Choice
+from ptcollect.commands.job import GPU_BYTES, PlanJob
+from ptcollect.commands.quantities import duration, format_gigabytes, format_number
 from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 
@@ -16,25 +15,24 @@ WIDTH = 80
 MAX_NAME_LENGTH = len("recipes.sparse_loco(10)")
 
 
-def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on_gpus: bool) -> str:
-    """Return the table for a step that computes for `compute` seconds."""
-    baseline_name = STOCK if on_gpus else "dense"
-    baseline = next((compute + row.seconds for row in rows if row.name == baseline_name), None)
+def format_table(choices: Sequence[Choice], stock: Choice | None, *, by_loss: bool, on_gpus: bool) -> str:
+    """Return the table, with a line for each choice."""
     table = [
         ["", "Step", "Ratio to", "MB", "Msgs", "Memory", "Time to" if by_loss else "Extra"],
-        ["Pipeline", "time", "stock" if on_gpus else "dense", "sent", "sent", "MB", "loss" if by_loss else "steps"],
+        ["Choice", "time", "stock", "sent", "sent", "GB" if on_gpus else "MB", "loss" if by_loss else "steps"],
     ]
-    for row in rows:
-        seconds = compute + row.seconds
+    for choice in choices:
+        row = choice.row
         marks = ("*" if row.pipeline.period > 1 else "") + ("!" if row.warnings else "")
+        cpu_memory = "unknown" if row.total_bytes is None else format_number(row.total_bytes / 1e6)
         cells = [
-            f"{row.name} {marks}".rstrip(),
-            duration(seconds),
-            format_number(seconds / baseline) if baseline else "",
+            f"{choice.name} {marks}".rstrip(),
+            duration(choice.seconds),
+            format_number(choice.seconds / stock.seconds) if stock and stock.seconds else "",
             format_number(row.bytes / 1e6),
             format_number(row.messages),
-            "unknown" if row.total_bytes is None else format_number(row.total_bytes / 1e6),
-            _format_time_to_loss(row, compute) if by_loss else _format_extra_steps(row),
+            format_gigabytes(choice.gpu_bytes) if on_gpus else cpu_memory,
+            _format_convergence(choice, by_loss=by_loss),
         ]
         table.append(cells)
 
@@ -45,57 +43,67 @@ def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on
     return "\n".join(lines)
 
 
-def label_long_names(rows: Sequence[Candidate]) -> dict[str, str]:
+def label_long_names(rows: Sequence[Choice]) -> dict[str, str]:
     """Return a label such as ``[1]`` for each name that does not fit in the table."""
     names = [row.name for row in rows if len(row.name) > MAX_NAME_LENGTH or not row.name.isprintable()]
     return {name: f"[{number}]" for number, name in enumerate(names, start=1)}
 
 
-def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, has_nodes: bool) -> str:
+def format_legend(job: PlanJob, choices: Sequence[Choice], *, by_loss: bool, has_nodes: bool) -> str:
     """Return the meaning of the table's columns and marks."""
-    memory = "the peak above stock" if on_gpus else "state plus peak buffers"
-    lines = [f"Traffic is per rank and step. Memory is {memory}."]
+    rows = [choice.row for choice in choices]
+    stock = "plain DDP" if job.is_plain_ddp_stock else f"{job.wrapper.upper()} with PyTorch's own bf16 reduction"
+    memory = "the total per GPU" if job.on_gpus else "state plus peak buffers"
+    lines = [f"The stock setting is {stock}.", f"Traffic is per rank and step. Memory is {memory}."]
     if has_nodes:
-        lines.append("Traffic includes the links within a node, so a faster pipeline can send more.")
+        lines.append("Traffic includes the links within a node, except under HSDP.")
     if by_loss:
         lines.append("Time to loss: until the loss that DDP reaches in 1000 steps. The advice is more cautious.")
     else:
         lines.append("Extra steps: a cautious estimate for the same loss, from small models.")
     if weights := next((row.weights for row in rows if row.weights is not None), None):
-        lines.append(f"All rows but stock also gather the weights as {weights!r}.")
+        lines.append(f"+ weights: also gathers the weights as {weights!r}.")
     if periods := [str(row.pipeline.period) for row in rows if row.pipeline.period > 1]:
         lines.append(f"* Local steps between synchronizations, from the top: {', '.join(periods)}.")
-    lines += [f"! Warning for {row.name}: {warning}" for row in rows for warning in row.warnings]
+    lines += [f"! Warning for {choice.name}: {warning}" for choice in choices for warning in choice.row.warnings]
     return "\n".join(lines)
 
 
-def describe_assumptions(job: PlanJob, *, has_nodes: bool) -> str:
-    """Return the text that lists the assumptions behind the predicted step times."""
-    if not job.on_gpus:
-        codecs = "" if job.codec_speed else " The table omits codec time; pass --codec-speed to add it."
-        return f"Only the advice allows for overlap with backward, so its times differ from the table's.{codecs}"
-    step = StepCompute(job.compute, job.params, job.frozen_params, job.micro_batches)
-    share = step.embedding_share
-    lines = [
-        "These are predictions; no GPU was measured. They assume:",
-        f"- Backward takes {step.backward_share:.0%} of --compute, and overlaps with transfers at no cost.",
-        f"- {share:.0%} of the gradients are sent after backward (an embedding of up to {VOCABULARY:,} tokens).",
-        "- The host needs about 0.4 ms per collective; hosts differ by a factor of two.",
-    ]
-    if step.micro_batches > 1:
-        lines.append(f"- Gradients are sent only in the last of {step.micro_batches} backward passes.")
-    if job.wrapper == "fsdp":
-        lines.append("- All rows reduce in bfloat16, and gather weights in every forward and backward.")
-        lines.append("- Weights are most of the traffic, and are compressed only with --weights sqrt8.")
+def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool) -> Iterator[str]:
+    """Yield the assumptions that can change the advice. `defaults` has the values of the options not given."""
+    if job.on_gpus:
+        yield "The times are predictions; no GPU was measured. The defaults describe A100s."
+        yield f"A GPU has {GPU_BYTES / 1e9:.0f} GB. Memory includes AdamW's state, but no activations."
     else:
-        lines.append("- Buffers take two buckets; a large embedding can add gigabytes.")
+        yield "The ranks are CPUs with enough memory. For GPUs, pass --backend nccl."
+    if defaults:
+        yield f"Defaults in use: {', '.join(f'{option}={value}' for option, value in defaults.items())}."
     if not has_nodes:
-        lines.append("- Each GPU has a link of its own, and no NVLink; see --ranks-per-node.")
-    elif job.wrapper == "hsdp":
-        lines.append("- All rows reduce in bfloat16. --compute includes FSDP2's traffic within a node.")
-    elif job.wrapper == "ddp":
-        lines.append('- On several nodes, local steps run with group="nodes".')
-    return "\n".join(lines)
+        yield "Each rank is a node with a link of its own; see --ranks-per-node."
+    if job.on_gpus and "--inside-bandwidth" in defaults:
+        yield "A node has NVLink. PCIe gives 3 to 46 GB/s; measure it with bench."
+    step = StepCompute(job.compute, job.params, job.frozen_params, job.micro_batches)
+    yield f"Backward takes {step.backward_share:.0%} of --compute, and overlaps with transfers at no cost."
+    if step.micro_batches > 1:
+        yield f"Gradients are sent only in the last of {step.micro_batches} backward passes."
+    if job.on_gpus:
+        yield from _list_gpu_assumptions(job, step.embedding_share)
+    elif job.codec_speed is None:
+        yield "Every codec takes the CPU time of sqrt8; pass --codec-speed for your own."
+
+
+def _list_gpu_assumptions(job: PlanJob, late_share: float) -> Iterator[str]:
+    yield f"{late_share:.0%} of the gradients are sent after backward (a vocabulary of up to {VOCABULARY:,})."
+    yield "The host needs about 0.4 ms per collective; hosts differ by a factor of two."
+    if job.wrapper == "fsdp":
+        yield "--compute excludes all traffic. FSDP2 gathers bfloat16 weights in every pass."
+        yield "Weights are most of its traffic, and are compressed only with --weights sqrt8."
+        return
+    yield "Buffers take two buckets; a large embedding can add gigabytes."
+    if job.wrapper == "hsdp":
+        yield "--compute includes FSDP2's traffic within a node, which overstates DDP's time."
+    else:
+        yield "DDP has gradient_as_bucket_view=True. Local steps run between nodes, if any."
 
 
 def describe_network(link: Link, world: int) -> str:
@@ -116,9 +124,13 @@ def _describe_link(link: Link) -> str:
     return f"{rate}, {duration(link.latency)} round trip{overhead}"
 
 
-def _format_extra_steps(row: Candidate) -> str:
-    return "unknown" if row.allowance is None else f"{row.allowance - 1:.0%}"
+def estimate_time_to_loss(choice: Choice) -> float:
+    """Return the seconds until the loss that DDP has after 1000 steps; infinite if the convergence is unknown."""
+    steps = choice.row.steps or choice.row.allowance
+    return math.inf if steps is None else 1000 * steps * choice.seconds
 
 
-def _format_time_to_loss(row: Candidate, compute: float) -> str:
-    return "unknown" if row.steps is None else duration(1000 * row.time_to_loss(compute))
+def _format_convergence(choice: Choice, *, by_loss: bool) -> str:
+    if choice.row.allowance is None:
+        return "unknown"
+    return duration(estimate_time_to_loss(choice)) if by_loss else f"{choice.allowance - 1:.0%}"

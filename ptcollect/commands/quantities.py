@@ -8,6 +8,11 @@ def format_number(number: float) -> str:
     return f"{number:.3g}" if number < 100 else f"{number:.0f}"
 
 
+def format_gigabytes(size: float) -> str:
+    """Format `size` bytes as a number of GB, with a lower limit of 0.01."""
+    return format_number(max(round(size / 1e9, 2), 0.01))
+
+
 def duration(seconds: float) -> str:
     """Format `seconds` with three digits and a suitable unit."""
     for limit, scale, unit in ((1e-3, 1e-6, "µs"), (1.0, 1e-3, "ms"), (120.0, 1.0, "s"), (7200.0, 60.0, "min")):

@@ -31,7 +31,8 @@ OWED = {**CODECS, "int8()": 1.0, "all but rank 4": 1.52}
 OWED_IN_ROUNDS = {**OWED, 'topk(0.0625, chunk=4096, values="int2")': 1.19}
 """The same factors with error feedback and local steps. That of topk was measured with an interval of 10 steps."""
 
-FROM_SCRATCH = ("recipes.diloco(20)", "recipes.sparse_loco(10)")
+DILOCO = "recipes.diloco(20)"
+FROM_SCRATCH = (DILOCO, "recipes.sparse_loco(10)")
 FINE_TUNING = 'chain(diloco(4, outer=sgd()), error_feedback(), bucketize(), compress("int4"), average())'
 LOCAL_ALLOWANCE = 2.0
 ALLOWANCES = {"sqrt4": 1.05, FINE_TUNING: LOCAL_ALLOWANCE, "recipes.sparse_loco(10)": 3.0}

@@ -1,4 +1,4 @@
-"""The advice of `plan` is checked against step times from its JSON, and its code runs on real ranks."""
+"""The advice of `plan` is checked against its JSON and against measured steps, and its code runs on real ranks."""
 
 import copy
 import functools
@@ -6,6 +6,7 @@ import json
 import random
 import re
 import textwrap
+from statistics import median
 from unittest import mock
 
 import pytest
@@ -15,31 +16,37 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from benchmarks.harness.hooks import read_results
 from ptcollect.commands import candidates, gpu_candidates
-from ptcollect.commands.advice import FOR_MUON, SQRT4_COST, Choice, choose
+from ptcollect.commands.advice import FOR_MUON, choose
+from ptcollect.commands.choices import SQRT4_COST, Choice
 from ptcollect.commands.plan import plan
-from ptcollect.interpreters.planning.gpu_step import estimate_embedding_share
 from tests.commands.test_input import invoke
 from tests.support import ranks, scripts
 from tests.support.nodes import launch_as
 
 FINE_TUNING = 'chain(diloco(4, outer=sgd()), error_feedback(), bucketize(), compress("int4"), average())'
-STEPS = {"sqrt8": 1, "sqrt4": 1.05, "recipes.diloco(20)": 2, FINE_TUNING: 2, "recipes.sparse_loco(10)": 3}
+STEPS = {"stock": 1, "sqrt8": 1, "sqrt4": 1.05, "recipes.diloco(20)": 2, FINE_TUNING: 2, "recipes.sparse_loco(10)": 3}
 UNITS = {"µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
 SETUPS, BATCH_SIZES = 20, 15
 
 
-def read_advice(options):
+def read_output(options):
+    """Return the table's step times by name, and the advice."""
     result = invoke(plan, *options.split(), columns=1000)
     assert result.exit_code == 0, result.output
-    return result.output.split("\n\n")[-2]
+    _, table, _, advice, _ = result.output.split("\n\n")
+    rows = re.findall(r"^(.+?)[ *!]+([\d.]+) (µs|ms|s|min|h) ", table, re.MULTILINE)
+    return {name: float(time) * UNITS[unit] for name, time, unit in rows}, advice
+
+
+def read_advice(options):
+    return read_output(options)[1]
 
 
 def read_choices(advice):
     """Return the name, the seconds and the code of each choice in `advice`."""
-    found = re.findall(
-        r"[Uu]se (.+?): ([\d.]+) (\S+) per step.*(?:\n(?:It|This|Accumulate|The whole).*)?((?:\n  .*)*)", advice
-    )
+    found = re.findall(r"[Uu]se (.+?): ([\d.]+) (\S+) per step.*(?:\n(?:It|This|Accumulate).*)?((?:\n  .*)*)", advice)
     assert found, advice
     return [(name, float(time) * UNITS[unit], textwrap.dedent(code).strip()) for name, time, unit, code in found]
 
@@ -108,71 +115,110 @@ def cached_traffic(monkeypatch):
     monkeypatch.setattr("ptcollect.commands.plan._list_default_names", lambda *_: ("dense",))
 
 
-def predict_step(job, pipeline, file):
-    """Return the step time of `pipeline` or "stock" from the JSON of `plan`, without running the advice."""
-    name = "dense" if pipeline == "stock" else pipeline
+def predict_steps(job, pipelines, file):
+    """Return the step time and the extra bytes of "stock" and of `pipelines`, from the JSON of `plan` on GPUs."""
     with mock.patch("ptcollect.commands.plan.advise", return_value=[]):
-        assert invoke(plan, *format_options(job).split(), "--pipelines", name, "--json", file).exit_code == 0
-    rows = {row["name"]: row for row in json.loads(file.read_text())}
-    compute, params = job["compute"], job["params"]
-    if job["backend"] == "nccl":
-        return compute + rows["stock bf16" if pipeline == "stock" else name]["seconds"]
-    row = rows[name]
-    early_share = min(1 - estimate_embedding_share(params), max(1 - 25 * 2**20 / (4 * params), 0))
-    hidden = early_share * min(row["stages"]["average"], 2 / 3 * compute) if row["every"] == 1 else 0
-    codec = 0 if pipeline == "stock" else 2e-9 * params / row["every"]
-    return compute + row["seconds"] - hidden + codec
+        options = {key.replace("-", "_"): value for key, value in job.items()}
+        options |= {"params": str(job["params"]), "compute": f"{job['compute']}s"}
+        plan(**options, pipelines=["dense", *pipelines], json_file=file)
+    return {
+        row["name"].removesuffix(" bf16"): (job["compute"] + row["seconds"], row["state_bytes"] + row["peak_bytes"])
+        for row in json.loads(file.read_text())
+    }
+
+
+def predict_node(job, batches, file):
+    """Return the step time of one node. FSDP2 reduces in every pass, and DDP only in the last."""
+    if job["ranks-per-node"] in (1, job["world"]) or job["wrapper"] == "hsdp":
+        return batches * job["compute"]
+    passes, node = batches * job["micro-batches"], job | {"world": job["ranks-per-node"]}
+    if job["wrapper"] == "ddp":
+        node |= {"compute": batches * job["compute"], "micro-batches": passes}
+        return predict_steps(node, [], file)["stock"][0]
+    node |= {"compute": job["compute"] / job["micro-batches"], "micro-batches": 1}
+    return passes * predict_steps(node, [], file)["stock"][0]
+
+
+def count_model_bytes(job, shards, *, keeps_gradients=False):
+    weights = gradients = job["params"] * (4 if job["param-dtype"] == "float32" else 2)
+    moments = 2 * weights
+    return (weights + gradients + moments) / shards + 2 * job["params"] * keeps_gradients
+
+
+def read_program(code):
+    """Return the number of shards that `code` makes, and its pipeline, "stock" or "one node"."""
+    shards = int(match[1]) if (match := re.search(r"(\d+),?\), mesh_dim_names", code)) else 1
+    pipeline = match[1] if (match := re.search(r"attach\('(.*?)'", code)) else "stock"
+    return shards, "one node" if "torchrun" in code else pipeline
+
+
+def predict_programs(job, advised, file):
+    """Return the seconds and the bytes per GPU of the `advised` programs, and of all that need no extra steps."""
+    world, node_size = job["world"], job["ranks-per-node"]
+    layouts = {1: job | {"wrapper": "ddp"}, {"ddp": 1, "hsdp": node_size, "fsdp": world}[job["wrapper"]]: job}
+    if job["wrapper"] == "fsdp" and 1 < node_size < world:
+        layouts[node_size] = job | {"wrapper": "hsdp", "compute": predict_node(job, 1, file)}
+    programs = {}
+    for shards, layout in layouts.items():
+        model = count_model_bytes(job, shards, keeps_gradients=shards == world and job["micro-batches"] > 1)
+        if model > 80e9:
+            continue
+        pipelines = {name for count, name in advised if count == shards} - {"stock", "one node"}
+        for name, (seconds, extra) in predict_steps(layout, {"sqrt8", *pipelines}, file).items():
+            programs[shards, name] = seconds, model + extra
+        if shards < world:
+            batches = world // node_size if node_size < world else world
+            programs[shards, "one node"] = predict_node(layout, batches, file), model
+    return {program: cost for program, cost in programs.items() if cost[1] < 80e9}
+
+
+def check_on_gpus(job, advice, choices, file):
+    advised = [read_program(code) for _, _, code in choices]
+    programs = predict_programs(job, advised, file)
+    own_shards = {"ddp": 1, "hsdp": job["ranks-per-node"], "fsdp": job["world"]}[job["wrapper"]]
+    fits = (own_shards, "stock") in programs
+    assert ("does not fit in 80 GB" in advice) != fits, advice
+    assert any(shards == own_shards for shards, _ in advised) == fits, advice
+    assert bool(advised) == bool(programs), advice
+    for index, ((_, printed, code), (shards, pipeline), gigabytes) in enumerate(
+        zip(choices, advised, re.findall(r"It needs ([\d.]+) GB", advice), strict=True)
+    ):
+        seconds, memory = programs[shards, pipeline]
+        assert printed == pytest.approx(seconds, rel=0.006), advice
+        assert float(gigabytes) == pytest.approx(memory / 1e9, rel=0.006, abs=0.006), advice
+        steps, min_shards = STEPS.get(pipeline, 1), shards if index else 1
+        for (rival_shards, rival), (rival_seconds, _) in programs.items():
+            if rival_shards >= min_shards and rival in ("stock", "sqrt8", "one node"):
+                assert steps * seconds <= (1.05 if steps == 1 else 1) * rival_seconds, advice
+        attaches_between_nodes = "attach" in code and job["world"] > job["ranks-per-node"]
+        assert ("NCCL_LAUNCH_ORDER_IMPLICIT=1" in code) == attaches_between_nodes, advice
+        if shards > 1 and pipeline == "one node":
+            assert "last micro-batch" not in code
 
 
 def check_advice(job, file):
-    """Check the advice for `job` against each choice that needs no extra steps, and return its choices."""
-    has_nodes, is_fsdp = job["world"] > job["ranks-per-node"], job["wrapper"] == "fsdp"
-    node_size = job["ranks-per-node"] if has_nodes or is_fsdp else 1
-
-    def predict_node(batches):
-        if node_size == 1 or job["wrapper"] == "hsdp":
-            return batches * job["compute"]
-        node = job | {"world": node_size} | {key: batches * job[key] for key in ("compute", "micro-batches")}
-        return predict_step({"inside-bandwidth": "100gbit"} | node, "stock", file)
-
-    stock, one_node = predict_step(job, "stock", file), predict_node(job["world"] // node_size)
-    unchanged = [stock, predict_step(job, "sqrt8", file)]
-    on_one_node, fits = [one_node], True
-    advice = read_advice(format_options(job))
-    if is_fsdp and has_nodes:
-        hsdp = job | {"wrapper": "hsdp", "compute": predict_node(1)}
-        gigabytes = job["params"] * (16 if job["param-dtype"] == "float32" else 8) / node_size / 1e9
-        fits = gigabytes < 80
-        on_one_node += [predict_step(hsdp, name, file) for name in ("stock", "sqrt8") if fits]
-        assert f"{gigabytes:g} GB per GPU" in advice
-        assert ("does not fit an 80 GB GPU" in advice) != fits
-
-    choices = read_choices(advice)
-    for index, (name, printed, code) in enumerate(choices):
-        pipeline = match[1] if (match := re.search(r"attach\('(.*?)'", code)) else "stock"
-        is_one_node, is_hsdp = "torchrun" in code, name.startswith("HSDP")
-        seconds = one_node if is_one_node else predict_step(hsdp if is_hsdp else job, pipeline, file)
-        steps = 1 if pipeline == "stock" else STEPS[pipeline]
-        is_fallback = is_fsdp and index == 1
-        rivals = unchanged + on_one_node if fits and not is_fallback else unchanged
-        assert printed == pytest.approx(seconds, rel=0.006), advice
-        assert steps * seconds <= stock, advice
-        assert steps * seconds <= (1.05 if steps == 1 else 1) * min(rivals), advice
-        if one_node < seconds and not is_fallback:
-            assert re.search(r"would take only .* on one", advice), advice
-        if is_fsdp and (is_one_node or is_hsdp):
-            assert fits
-            assert "If that does not fit" in advice
-        if pipeline == "sqrt4" and not is_fallback:
+    """Check the advice for `job` against its table and each choice that needs no extra steps; return its choices."""
+    table, advice = read_output(format_options(job))
+    choices = [] if "If your GPUs can hold it" in advice else read_choices(advice)
+    for name, seconds, code in choices:
+        _, pipeline = read_program(code)
+        steps = STEPS.get(pipeline, 1)
+        assert table[name] == seconds, advice
+        assert ("handle.finish()" in code) == ("loco" in pipeline), advice
+        if pipeline == "sqrt4":
             assert FOR_MUON in advice
         if steps > 1:
             assert (SQRT4_COST if pipeline == "sqrt4" else f"{steps} times the steps") in advice
+        if job["backend"] == "gloo":  # the times themselves are compared with measured ones below
+            assert steps * seconds <= min(table["plain DDP"], 1.06 * job["world"] * job["compute"]), advice
+    if job["backend"] == "nccl":
+        check_on_gpus(job, advice, choices, file)
     return choices
 
 
 def list_lines(wrapper, choices):
     """Return the distinct lines of code in `choices`, apart from the numbers of ranks."""
-    lines = [line for _, _, code in choices for line in code.splitlines()]
+    lines = [line for _, _, code in choices for line in code.splitlines() if not line.startswith("#")]
     return {(wrapper, re.sub(r"(?<= \()\d+|(?<= )\d+", "N", line)) for line in lines}
 
 
@@ -184,27 +230,48 @@ def test_the_advice_for_random_jobs_is_never_slower_than_a_simple_alternative(se
         assert list_lines(job["wrapper"], choices) <= list_lines(job["wrapper"], list_examples(job["wrapper"]))
 
 
+# Measured steps -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("link", read_results("link_speed"))
+def test_the_advice_on_cpus_is_within_a_tenth_of_the_fastest_measured_choice(link):
+    results = read_results("link_speed")
+    measured = {name: median(times) for name, times in results[link]["seconds"].items()}
+    compute = min(map(median, results["loopback"]["seconds"].values()))
+    measured.setdefault("one rank", 2 * compute)
+    network = "--ranks-per-node 2" if link == "loopback" else f"--bandwidth {link} --latency 100us"
+    advice = read_advice(f"--params 82M --world 2 {network} --compute {compute}s --pipelines dense")
+    ((name, predicted, _),) = read_choices(advice)
+    seconds = measured[{"plain DDP": "ddp", "one node": "one rank"}.get(name, name)]
+    fastest = min(measured[rival] for rival in ("ddp", "fp16", "stock_bf16", "dense", "sqrt8", "one rank"))
+    assert STEPS.get(name, 1) * seconds <= 1.1 * fastest, advice
+    assert predicted == pytest.approx(seconds, rel=0.25)
+
+
 # The printed code ---------------------------------------------------------------------------------------------------
 
 
 @functools.cache
 def list_examples(wrapper):
     """Return every choice that `plan` can print for 4 GPUs, whether it wins or not."""
-    with mock.patch("ptcollect.commands.advice.choose", wraps=choose) as spy:
+    with (
+        mock.patch("ptcollect.commands.advice.choose", wraps=choose) as spy,
+        mock.patch("ptcollect.commands.advice._is_worth_planning", return_value=True),
+    ):
         for node_size in (1, 2):
             job = f"--backend nccl --params 10k --world 4 --ranks-per-node {node_size} --wrapper {wrapper}"
             read_advice(f"{job} --compute 1us --pipelines sqrt8,sqrt4" + " --weights sqrt8" * (wrapper == "fsdp"))
     choices = {choice.code: choice for call in spy.call_args_list for choice in call.args[0]}
-    return [(choice.name, choice.seconds, textwrap.dedent("\n".join(code))) for code, choice in choices.items()]
+    return [(choice.name, choice.seconds, code) for code, choice in choices.items()]
 
 
 def train_with_code(rank, n, wrapper, programs):
     hook = default_hooks.bf16_compress_hook
-    create_optimizer = "optimizer = torch.optim.AdamW(model.parameters(), lr=0.03)"
+    create_optimizer = "optimizer = AdamW(model.parameters(), lr=0.03)"
     for program in programs:
         torch.manual_seed(0)
         model, inputs = torch.nn.Linear(8, 8), torch.randn(n, 16, 8)
-        names = {"torch": torch, "pc": pc, "model": model}
+        names = {"model": model, "AdamW": torch.optim.AdamW}
         if wrapper == "ddp":
             names["model"] = model = DistributedDataParallel(model)
             exec(create_optimizer, names)
@@ -214,14 +281,16 @@ def train_with_code(rank, n, wrapper, programs):
             # torch's CPU build rejects the hook by its name, although gloo can run it.
             mock.patch.object(default_hooks, "bf16_compress_hook", lambda state, bucket: hook(state, bucket)),  # noqa: PLW0108
         ):
-            exec(code, names)
-            losses = []
-            for _ in range(20 if "loco" in code else 2):
+            before, _, after = code.partition("# Train here.")
+            exec(before, names)
+            model, losses = names["model"], []
+            for _ in range(2):
                 names["optimizer"].zero_grad()
                 loss = model(inputs[rank]).square().mean()
                 loss.backward()
                 names["optimizer"].step()
                 losses.append(loss.item())
+            exec(after, names)
         assert losses[-1] < losses[0], program
         outputs = [None] * n
         with torch.no_grad():
@@ -232,20 +301,18 @@ def train_with_code(rank, n, wrapper, programs):
 @pytest.mark.parametrize("wrapper", ["ddp", "hsdp", "fsdp"])
 def test_the_printed_code_trains_on_real_ranks(wrapper):
     programs_by_world = {}
-    for name, _, code in list_examples(wrapper):
-        if "stock" in name:
-            stock = code
-        launch = re.match(r"torchrun .* (\d+) train.py", code)
-        program = code[launch.end() :] if launch else code
-        programs_by_world.setdefault(int(launch[1]) if launch else 4, []).append(program)
+    for _, _, code in list_examples(wrapper):
+        if wrapper == "hsdp" and "fully_shard" not in code:  # "fsdp" has the same programs
+            continue
+        launch = re.match(r"\$ torchrun .* (\d+) train.py", code)
+        programs_by_world.setdefault(int(launch[1]) if launch else 4, []).append(re.sub(r"^\$ .*", "", code))
     for world, programs in programs_by_world.items():
-        whole = [code if wrapper == "ddp" or "fully_shard" in code else f"{stock}\n{code}" for code in programs]
-        ranks.run(world, train_with_code, {"wrapper": wrapper, "programs": whole}, new=True)
+        ranks.run(world, train_with_code, {"wrapper": wrapper, "programs": programs}, new=True)
 
 
 def test_the_printed_launch_starts_one_node(tmp_path):
     ((_, _, code),) = read_choices(read_advice("--params 10k --world 2 --bandwidth 1mbit --compute 1ms"))
-    program, *options, script = code.split()
+    _, program, *options, script = code.split()
     assert program == "torchrun"
     (tmp_path / script).write_text("import os; print('world', os.environ['WORLD_SIZE'])")
     assert "world 1" in scripts.run("-m", "torch.distributed.run", *options, str(tmp_path / script))
@@ -254,10 +321,51 @@ def test_the_printed_launch_starts_one_node(tmp_path):
 # Single jobs --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("cached_traffic")
 def test_plain_ddp_is_advised_on_cpus_where_backward_hides_its_transfer():
-    # Without overlap, the steps would take 2.52 s and, with sqrt8, 2.13 s.
-    assert read_advice("--params 82M --world 2 --bandwidth 5gbit --compute 2s").startswith("Use plain DDP")
+    # Without overlap, the steps would take 6.9 s and, with sqrt8, 6.4 s.
+    advice = read_advice("--params 82M --world 2 --bandwidth 5gbit --compute 6s --pipelines dense")
+    assert advice.startswith("Use plain DDP")
+
+
+def test_a_tiny_model_on_one_host_keeps_plain_ddp():
+    advice = read_advice("--params 900k --world 2 --ranks-per-node 2 --compute 10ms --pipelines dense")
+    assert advice.startswith("Use plain DDP")
+
+
+def test_ddp_is_advised_for_lora_that_fits_one_gpu():
+    job = "--backend nccl --wrapper fsdp --world 8 --inside-bandwidth 12GB/s --param-dtype bfloat16 --compute 550ms"
+    advice = read_advice(f"{job} --params 500k --frozen-params 8B")
+    assert [name for name, _, _ in read_choices(advice)] == ["stock DDP", "the stock setting"]
+    assert re.findall(r"needs (\S+) GB", advice) == ["16", "2"]
+
+
+def test_unsharded_gradients_count_only_where_fsdp_skips_the_reduction():
+    job = "--backend nccl --wrapper fsdp --params 30B --world 16 --ranks-per-node 8 --bandwidth 25gbit --compute 3s"
+    with mock.patch("ptcollect.commands.job.PlanJob.list_less_sharded", return_value=[]):  # HSDP is slow to plan
+        advice = read_advice(f"{job} --micro-batches 2")
+    assert advice.startswith("Your job needs 90 GB per GPU, and does not fit")  # 16 * 30 / 16 + 2 * 30
+    assert [name for name, _, _ in read_choices(advice)] == ["one node"]
+    assert re.search(r"It needs 60 GB.*Reduce the gradients in every backward pass", advice)
+    assert "_sync" not in advice
+
+
+def test_nothing_is_advised_for_a_model_that_does_not_fit():
+    advice = read_advice("--backend nccl --params 1k --frozen-params 28B --world 2 --compute 1s --pipelines dense")
+    assert re.search(r"needs 112 GB per GPU, and does not fit.*--wrapper fsdp", advice)
+    assert "Use " not in advice
+
+
+def test_the_break_even_point_of_local_steps_is_printed_where_they_lose():
+    # A round sends 0.9 MB in 2.8 s, once in 20 steps. One node takes 2 s.
+    advice = read_advice("--backend nccl --params 900k --world 2 --bandwidth 2.6mbit --compute 1s --pipelines dense")
+    assert advice.startswith("Use one node: 2 s")
+    assert "recipes.diloco(20) takes 1.14 s, and wins if it needs under 1.75 times the steps" in advice
+
+
+def test_a_pipeline_that_cannot_win_is_not_planned():
+    with mock.patch("ptcollect.commands.job.read_pipeline", wraps=pc.parse) as spy:
+        read_advice("--params 10k --world 2 --bandwidth 100kbit --compute 1s --pipelines dense")
+    assert [call.args[0] for call in spy.call_args_list] == ["dense", "sqrt8", "sqrt4", "recipes.diloco(20)"]
 
 
 def test_an_unmeasured_pipeline_wins_only_if_it_is_named_and_three_times_as_fast():
@@ -266,19 +374,13 @@ def test_an_unmeasured_pipeline_wins_only_if_it_is_named_and_three_times_as_fast
     assert "topk" not in read_advice(f"{job} --pipelines topk")
     sparse = "chain(error_feedback(),bucketize(),compress(codecs.topk(0.0001)),all_gather_avg())"
     job = f"--backend nccl --params 900k --world 8 --bandwidth 1mbit --compute 1s --pipelines {sparse}"
-    assert re.search(r"[Uu]se chain.*topk.*\nIts convergence was not measured", read_advice(job))
-
-
-def test_the_advice_says_if_it_has_assumed_the_network():
-    job = "--backend nccl --params 900k --world 2 --compute 1s --pipelines dense"
-    assert read_advice(job).startswith("This assumes a node for each rank")
-    assert read_advice(f"{job} --ranks-per-node 2").startswith("Use ")
+    assert re.search(r"[Uu]se chain.*topk.*\n.*Its convergence was not measured", read_advice(job))
 
 
 @pytest.mark.parametrize(("frozen", "is_advised"), [("1B", True), ("19.995B", False)])
 def test_local_steps_are_advised_only_if_their_state_fits_the_gpu(frozen, is_advised):
     job = "--backend nccl --params 900k --world 8 --bandwidth 1mbit --compute 1s --pipelines dense"
-    assert ("local steps" in read_advice(f"{job} --frozen-params {frozen}")) == is_advised
+    assert ("loco" in read_advice(f"{job} --frozen-params {frozen}")) == is_advised
 
 
 def test_a_single_gpu_keeps_the_stock_setting():
@@ -288,4 +390,4 @@ def test_a_single_gpu_keeps_the_stock_setting():
 def test_compressed_weights_do_not_excuse_an_unmeasured_codec():
     job = "--backend nccl --params 70B --world 16 --ranks-per-node 8 --wrapper fsdp --bandwidth 10gbit --compute 1s"
     advice = read_advice(f"{job} --weights sqrt8 --pipelines sqrt8,sign")
-    assert advice.startswith("Use sqrt8 with compressed weights")
+    assert advice.startswith("Use sqrt8 + weights")

@@ -546,7 +546,7 @@ def test_bench_prints_a_plan_command_that_runs(measured: tuple[Any, dict[str, An
     (options,) = re.findall(r"python -m ptcollect plan (.*)", measured[0].stdout)
     result = invoke(plan, *options.split())
     assert result.exit_code == 0, result.output
-    assert result.output.startswith("Predicted step for 335 parameters on 2 ranks\nOne node: ")
+    assert result.output.startswith("Predicted step for 335 parameters on 2 CPU ranks\nOne node: ")
 
 
 def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):

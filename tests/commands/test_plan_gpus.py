@@ -72,7 +72,7 @@ def test_a_node_has_nvlink_by_default(run):
 def test_without_ranks_per_node_plan_assumes_and_reports_one_link_per_gpu(run):
     rows, output = run("--bandwidth", "1GB/s", "--pipelines", "dense")
     assert rows[STOCK]["stages"]["transfer"] == close(2 * 7 / 8 * 0.192)
-    assert "a link of its own, and no NVLink" in output
+    assert "a node with a link of its own" in output
 
 
 def test_the_slowest_pair_of_a_measured_link_sets_the_transfer_time(run, tmp_path):
@@ -133,7 +133,7 @@ def test_the_weights_option_applies_to_every_pipeline_except_the_baseline(run):
     assert rows[STOCK]["seconds"] == close(3 * 0.168)
     assert rows["sqrt8"]["stages"]["transfer"] == close((2 * 7 / 8 + 1 / 2) * INT8_BYTES / 1e9)
     assert rows["dense"]["loses"] == "nothing; weights as int8()"
-    assert "\n  pc.attach('sqrt8', model, optimizer, weights=pc.codecs.int8())" in output
+    assert "\n  handle = pc.attach('sqrt8', model, optimizer, weights=pc.codecs.int8())" in output
     assert "compare the loss" in output
 
 
@@ -161,18 +161,18 @@ def test_lora_under_fsdp_gains_from_compressed_weights_alone(run):
     lora = (*FSDP, "--params", "1M", "--frozen-params", "95M", "--compute", "100ms")
     rows, output = run(*lora)
     assert rows[STOCK]["bytes"] == 7 / 8 * (2 * 192e6 + 2e6)
-    assert "keep FSDP2 on all nodes and use the stock setting" in output
+    assert "sharded over 8 GPUs:\nUse the stock setting" in output
     assert "only with --weights sqrt8" in output
     rows, output = run(*lora, "--weights", "sqrt8")
     assert rows["dense"]["bytes"] == close(7 / 8 * (2 * INT8_BYTES + 2e6))
-    assert "\n  pc.attach('dense', model, optimizer, weights=pc.codecs.sqrt8())" in output
+    assert "\n  handle = pc.attach('dense', model, optimizer, weights=pc.codecs.sqrt8())" in output
     assert "Do not compress the weights in preference or RL training" in output
 
 
 def test_plan_recommends_sqrt8_by_default_and_states_its_convergence_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
-    assert "\n  pc.attach('sqrt8', model, optimizer)" in output
+    assert "\n  handle = pc.attach('sqrt8', model, optimizer)" in output
     assert "It is assumed to need no extra steps" in output
 
 
@@ -235,15 +235,15 @@ def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
 @pytest.mark.parametrize(("wrapper", "code"), [("ddp", "bf16_compress_hook"), ("hsdp", "reduce_dtype=torch.bfloat16")])
 def test_stock_pytorch_is_recommended_when_the_speedup_is_small(run, wrapper, code):
     _, output = run(*NODES, "--wrapper", wrapper, "--compute", "1s", "--pipelines", "int8")  # 1,034 ms against 1,065
-    assert re.search(rf"^Use the stock setting:.*(\n  .*)+{code}", output, re.MULTILINE)
+    assert re.search(rf"^Use the stock setting:.*\nIt needs.*(\n  .*)+{code}", output, re.MULTILINE)
 
 
 def test_advice_for_a_clear_speedup_gives_the_attach_call_and_its_memory(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 335 ms against 365
-    # Two residuals of 96 MB, and two buckets of 128 MiB.
+    # 1536 MB for the model and AdamW, two residuals of 96 MB, and two buckets of 128 MiB.
     assert "Use int8: 335 ms per step, 0.92 of the stock setting's 365 ms" in output
-    assert "460.4 MB more memory" in output
-    assert "\n  pc.attach('int8', model, optimizer)" in output
+    assert "It needs 2 GB per GPU" in output
+    assert "\n  handle = pc.attach('int8', model, optimizer)" in output
 
 
 def test_all_ranks_are_simulated_for_an_asymmetric_reducer(run):
@@ -285,7 +285,9 @@ def test_the_chart_includes_the_stock_pytorch_baseline(run, tmp_path):
         (("--wrapper", "hsdp", *NODES, "--pipelines", "hierarchical"), "expected a pipeline without mesh dims"),
         (("--backend", "mpi"), '--backend: expected "gloo" or "nccl"'),
         (("--memory-bandwidth", "fast"), "--memory-bandwidth: expected"),
-        (("--ranks-per-node", 3), "8 is not divisible by ranks_per_node=3"),
+        (("--ranks-per-node", 3), "--world must be a multiple of --ranks-per-node"),
+        (("--ranks-per-node", 16), "got 8 ranks and 16 per node"),
+        (("--ranks-per-node", 0), "--ranks-per-node"),
         (("--micro-batches", 0), "--micro-batches"),
         (("--frozen-params", "many"), "--frozen-params: expected"),
         (("--world", 0), "plan(world)"),

@@ -61,7 +61,6 @@ def test_an_ambiguous_rate_for_one_node_is_an_error():
         ("--bandwidth 1gbit", "--inside-bandwidth 5MB/s --inside-latency 1s"),
         ("--latency 20us", "--inside-bandwidth 1MB/s"),
         ("--ranks-per-node 1", "--inside-latency 1s"),
-        ("--ranks-per-node 2 --wrapper hsdp", "--inside-bandwidth 5MB/s"),
         ("--ranks-per-node 4", "--latency 1s"),
         ("--ranks-per-node 4 --inside-bandwidth 1MB/s", "--bandwidth 1gbit --latency 1s --overhead 1s"),
         ("--ranks-per-node 4 --inside-bandwidth 5MB/s", "--link flat.json"),
@@ -70,7 +69,6 @@ def test_an_ambiguous_rate_for_one_node_is_an_error():
         ("--link flat.json", "--inside-bandwidth 5MB/s"),
         ("--link pairs.json --ranks-per-node 2", "--latency 1s --inside-bandwidth 5MB/s"),
         ("--link nodes.json", "--inside-latency 1s"),
-        ("--backend gloo", "--micro-batches 2"),
         ("--backend gloo", "--memory-bandwidth 5MB/s"),
     ],
 )
@@ -92,7 +90,23 @@ def test_an_option_without_effect_is_reported_as_unused(options, unused):
     ],
 )
 def test_the_output_reports_when_nvlink_is_assumed(options, assumes_nvlink):
-    assert ("assumes NVLink" in run_plan(options)[1]) == assumes_nvlink
+    assert ("A node has NVLink" in run_plan(options)[1]) == assumes_nvlink
+
+
+@pytest.mark.parametrize(
+    ("options", "defaults"),
+    [
+        ("--latency 1ms", "bandwidth overhead"),
+        ("--ranks-per-node 2 --overhead 0s", "bandwidth latency inside-bandwidth inside-latency"),
+        ("--ranks-per-node 4 --bandwidth 1gbit", "inside-latency"),
+        ("--ranks-per-node 4 --inside-latency 0s", "inside-bandwidth"),
+        ("--link flat.json", ""),
+    ],
+)
+def test_the_output_lists_exactly_the_defaults_in_use(options, defaults):
+    *_, advice, assumptions = run_plan(options)[1].split("\n\n")
+    assert re.findall(r"--([\w-]+)=", assumptions) == [*defaults.split(), "memory-bandwidth"]
+    assert ("assumes 1 Gbit/s" in advice) == ("bandwidth" in defaults.split())
 
 
 def test_the_single_node_chart_varies_the_number_of_gpus_in_the_node(monkeypatch):

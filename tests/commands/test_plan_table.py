@@ -10,6 +10,7 @@ from ptcollect.commands.candidates import describe_host_limit
 from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
 from tests.support import scripts
+from tests.support.pages import DOCS
 
 GPUS = "--backend nccl --world 16 --ranks-per-node 8"
 JOBS = {
@@ -36,9 +37,11 @@ def test_the_table_fits_in_80_columns_and_its_legend_explains_the_footnote_symbo
     rows, output = run_plan(JOBS[job])
     assert max(map(len, output.splitlines())) <= 80
     _, table, legend, *_ = output.split("\n\n")
-    shown = [row for row in rows if row["name"] not in ("rounds", "diloco")]  # those are only in the JSON
-    for row, line in zip(shown, table.splitlines()[3:], strict=True):
-        assert line.startswith(f"{row['name']} ")
+    for row in rows:
+        if row["name"] in ("rounds", "diloco", "one rank alone"):  # those are only in the JSON
+            continue
+        name = row["name"].replace("stock bf16", "the stock setting")
+        line = re.search(rf"^{re.escape(name)} .*", table, re.MULTILINE)[0]
         assert ("*" in line) == (row["every"] > 1)
         assert ("!" in line) == (f"! Warning for {row['name']}:" in legend) == bool(row["warnings"])
     assert ("*" in table) == ("* Local steps" in legend)
@@ -46,9 +49,9 @@ def test_the_table_fits_in_80_columns_and_its_legend_explains_the_footnote_symbo
 
 def test_the_table_shows_the_expected_title_and_cell_values(run_plan):
     _, output = run_plan("--params 1M --world 2 --bandwidth 8mbit --latency 50us --pipelines dense,bf16,topk")
-    assert output.startswith("Predicted step for 1M parameters on 2 ranks\nNetwork: 8 Mbit/s, 50 µs round trip\n")
-    assert re.search(r"\ndense +4 s +1 +4 .* 0%\n", output)
-    assert re.search(r"\nbf16 +2 s +0.5 +2 .* 0%\n", output)
+    assert output.startswith("Predicted step for 1M parameters on 2 CPU ranks\nNetwork: 8 Mbit/s, 50 µs round trip\n")
+    assert re.search(r"\nplain DDP +4 s +1 +4 .* 0%\n", output)
+    assert re.search(r"\nbf16 +2.01 s +0.501 +2 .* 0%\n", output)
     assert re.search(r"\ntopk .* unknown\n", output)
 
 
@@ -67,7 +70,7 @@ def test_a_long_pipeline_gets_a_footnote_label_and_is_printed_unwrapped(run_plan
     assert rows[0]["name"] == text
     assert "---\n[1] " in output
     long_lines = [line for line in output.splitlines() if len(line) > 80]
-    assert long_lines == [f"[1] {text}", f"  pc.attach({text!r}, model, optimizer)"]
+    assert long_lines == [f"[1] {text}", f"  handle = pc.attach({text!r}, model, optimizer)"]
 
 
 @pytest.mark.parametrize(("job", "has_nodes"), [("cpu", False), ("ddp", True)])
@@ -82,8 +85,21 @@ def test_the_process_prints_nothing_after_the_advice():
     Triton, which comes with torch's CUDA build, would print a leak report at exit for uncollected objects.
     """
     output = scripts.run("-m", "ptcollect", "plan", "--params", "82M", "--world", "4", "--pipelines", "dense")
-    assert output.endswith("pass --codec-speed to add it.\n")
+    assert output.endswith("pass --codec-speed for your own.\n")
 
 
 def test_times_are_formatted_without_scientific_notation():
     assert "1.14 s to launch the messages, and the network 1000 ms" in describe_host_limit(pc.average(), 1.14, 0.9999)
+
+
+def test_the_output_names_the_device_that_it_assumes(run_plan):
+    for job, device in (("cpu", "CPUs.*pass --backend nccl"), ("fsdp", "A100s.*\n.*80 GB.*AdamW.*no activations")):
+        assert re.search(f"\nAssumptions:\n.*{device}", run_plan(JOBS[job], "--pipelines", "dense")[1])
+
+
+def test_the_manual_shows_real_output():
+    page = (DOCS / "planning.md").read_text(encoding="utf-8")
+    examples = re.findall(r"ptcollect plan ([^`]+)```\n\n```text\n([^`]+)```", page)
+    assert len(examples) == page.count("```text") > 0
+    for options, excerpt in examples:
+        assert excerpt in invoke(plan, *options.replace("\\", "").split(), columns=80).output
