@@ -465,7 +465,7 @@ def test_the_command_reports_invalid_options(arguments, message):
 @pytest.mark.parametrize(
     ("bandwidth", "latency", "compute", "advice"),
     [
-        ("20mbit", "40ms", "50ms", "To train from scratch, use local steps"),
+        ("20mbit", "40ms", "50ms", "To train from scratch, use recipes"),
         ("10gbit", "50us", "50ms", "Use plain DDP"),
         ("1mbit", "200ms", "50ms", "Use one node"),
         ("20mbit", "20ms", "soon", "expected seconds, or text such as"),
