@@ -139,6 +139,7 @@ def _describe_choice(choice: Choice, stock: Choice) -> str:
 def _describe_overflow(job: PlanJob, stock: Choice) -> str:
     fix = "Shard it over more GPUs." if job.wrapper == "fsdp" else "Shard it over all GPUs, with --wrapper fsdp."
     if job.keeps_unsharded_gradients:
-        fix = "To keep the gradients sharded, reduce them in every backward pass, and plan one micro-batch as a step."
+        fix = "To keep the gradients sharded, reduce them in every backward pass. "
+        fix += "Then omit --micro-batches, and pass the time of one micro-batch as --compute."
     size = format_gigabytes(stock.gpu_bytes)
     return f"Your job needs {size} GB per GPU, and does not fit in {GPU_BYTES / 1e9:.0f} GB. {fix}"

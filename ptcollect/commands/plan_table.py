@@ -56,7 +56,7 @@ def format_legend(job: PlanJob, choices: Sequence[Choice], *, by_loss: bool, has
     memory = "the total per GPU" if job.on_gpus else "state plus peak buffers"
     lines = [f"The stock setting is {stock}.", f"Traffic is per rank and step. Memory is {memory}."]
     if has_nodes:
-        lines.append("Traffic includes the links within a node, except under HSDP.")
+        lines.append("Traffic includes the links within a node, except under HSDP, so a faster choice can send more.")
     if by_loss:
         lines.append("Time to loss: until the loss that DDP reaches in 1000 steps. The advice is more cautious.")
     else:
@@ -73,7 +73,8 @@ def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool)
     """Yield the assumptions that can change the advice. `defaults` has the values of the options not given."""
     if job.on_gpus:
         yield "The times are predictions; no GPU was measured. The defaults describe A100s."
-        yield f"A GPU has {GPU_BYTES / 1e9:.0f} GB. Memory includes AdamW's state, but no activations."
+        yield f"A GPU has {GPU_BYTES / 1e9:.0f} GB. If yours has less, check the Memory column."
+        yield "Memory includes AdamW's state, but no activations."
     else:
         yield "The ranks are CPUs with enough memory. For GPUs, pass --backend nccl."
     if defaults:
@@ -93,7 +94,7 @@ def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool)
 
 
 def _list_gpu_assumptions(job: PlanJob, late_share: float) -> Iterator[str]:
-    yield f"{late_share:.0%} of the gradients are sent after backward (a vocabulary of up to {VOCABULARY:,})."
+    yield f"{late_share:.0%} of the gradients are sent after backward (an embedding of up to {VOCABULARY:,} tokens)."
     yield "The host needs about 0.4 ms per collective; hosts differ by a factor of two."
     if job.wrapper == "fsdp":
         yield "--compute excludes all traffic. FSDP2 gathers bfloat16 weights in every pass."
