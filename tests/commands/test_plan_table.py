@@ -93,7 +93,7 @@ def test_times_are_formatted_without_scientific_notation():
 
 
 def test_the_output_names_the_device_that_it_assumes(run_plan):
-    for job, device in (("cpu", "CPUs.*pass --backend nccl"), ("fsdp", "A100s.*\n.*80 GB.*AdamW.*no activations")):
+    for job, device in (("cpu", "CPUs.*pass --backend nccl"), ("fsdp", "A100s.*\n.*80 GB.*\n.*AdamW.*no activations")):
         assert re.search(f"\nAssumptions:\n.*{device}", run_plan(JOBS[job], "--pipelines", "dense")[1])
 
 

@@ -39,6 +39,10 @@ class Program:
     mode: str = "global"
     captures_in_new_stream: bool = False
     nodes: int = 1
+    drops_batches: bool = False
+    """Whether rank 1 sometimes clears its gradients before a local step."""
+    evaluates: bool = False
+    has_bucket_views: bool = False
 
     @property
     def keeps_gradients(self):
@@ -82,6 +86,9 @@ def draw_program(seed):
         mode=rng.choice(["global", "global", "thread_local", "relaxed"]),
         captures_in_new_stream=way in ("call", "sync_grads", "plain") and rng.random() < 0.5,
         nodes=2 if way == "hsdp" else rng.choice([1, 1, 2]),
+        drops_batches=rng.random() < 0.5,
+        evaluates=not is_sharded and rng.random() < 0.3,
+        has_bucket_views=way in ("hook", "ddp") and rng.random() < 0.5,
     )
 
 
@@ -93,7 +100,8 @@ class Training:
         model = build_model()[:2].to(program.dtype)
         model[0].requires_grad_(not program.has_frozen_layer)
         wrapper = {"call": "plain", "sync_grads": "plain", "hook": "ddp"}.get(program.way, program.way)
-        self.model = wrap_model(wrapper, model)
+        options = {"gradient_as_bucket_view": True} if program.has_bucket_views else {}
+        self.model = wrap_model(wrapper, model, **options)
         self.params = {name: param for name, param in self.model.named_parameters() if param.requires_grad}
         self.optimizer = torch.optim.SGD(self.params.values(), lr=0.1, momentum=0.5)
         self.scaler = torch.amp.GradScaler(enabled=program.has_scaler, growth_interval=9)
@@ -108,7 +116,7 @@ class Training:
             self.handle = pc.attach(self.pipeline, self.model, self.optimizer, **self.options)
             self.no_sync = self.handle.no_sync
         self.inputs = self.draw_inputs(0).to("cuda", program.dtype)
-        self.graphs = {}
+        self.graphs, self.drops_batch = {}, False
 
     def draw_inputs(self, step):
         return torch.stack([make_batch(dist.get_rank(), 4 * step + i) for i in range(self.program.micro_batches)])
@@ -145,6 +153,8 @@ class Training:
                 param.grad.copy_(grads[name])
 
     def update(self):
+        if self.drops_batch:
+            self.optimizer.zero_grad(set_to_none=False)
         if self.program.clips:
             self.scaler.unscale_(self.optimizer)
             torch.nn.utils.clip_grad_norm_(self.params.values(), 0.1)
@@ -161,6 +171,11 @@ class Training:
                     run_all(functions)
 
     def take_step(self, step, *, replays):
+        if self.program.drops_batches and self.program.pipeline == DILOCO:
+            self.drops_batch = (step % 5, dist.get_rank()) == (0, 1)
+        if self.program.evaluates and step % 6 == 0:
+            with torch.no_grad():
+                compute_loss(self.model, self.inputs[0]).item()
         self.inputs.copy_(self.draw_inputs(step).pin_memory(), non_blocking=True)  # as with a data loader
         for name, functions in self.list_parts(step % self.program.shapes):
             run_all([self.graphs[name].replay] if replays and name is not None else functions)

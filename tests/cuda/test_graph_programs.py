@@ -19,7 +19,7 @@ from tests.support.releases import needs_fsdp2
 PAST_FAULTS = {
     "accumulation": Program("plain", "step", micro_batches=4),
     "optimizer outside": Program("plain", "backward", has_scaler=True),
-    "shapes under local steps": Program("plain", "backward", DILOCO, shapes=3),
+    "shapes under local steps": Program("plain", "backward", DILOCO, shapes=3, drops_batches=True),
     "pending sample": Program("plain", "step", warmup_steps=7),
     "read sample": Program("plain", "step", warmup_steps=8),
     "state beside a captured optimizer": Program("plain", "optimizer", "int8", warmup_steps=7, eager_every=7),
