@@ -80,7 +80,14 @@ INLINE void unpack_codes(const uint8_t *bytes, int64_t size, int bits, int64_t a
 /* Copy past the caches, which saves reading the destination first. Call END_STREAMING before the kernel returns. */
 #if defined(__x86_64__) || defined(_M_X64)
 #include <xmmintrin.h>
-#define CAN_STREAM 1
+#ifdef __GNUC__
+/* Skylake, Cascade Lake and Cooper Lake Xeons write faster through their caches. Only their core has AVX-512BW without
+ * VBMI; GCC 8 does not know all their names. */
+#define IS_SKYLAKE_XEON (__builtin_cpu_supports("avx512bw") && !__builtin_cpu_supports("avx512vbmi"))
+#else
+#define IS_SKYLAKE_XEON 0
+#endif
+#define CAN_STREAM (!IS_SKYLAKE_XEON)
 #define END_STREAMING _mm_sfence()
 INLINE void stream_floats(float *to, const float *from, int64_t n) {
     for (; n && (uintptr_t)to % 16; n--) *to++ = *from++;
