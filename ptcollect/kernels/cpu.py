@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from ctypes import Structure, c_double, c_int64, c_void_p
 from typing import Protocol
 
@@ -22,8 +23,8 @@ class _Row(Structure):
 class _Hop(Structure):
     _fields_ = (
         *declare(_Row, "x carried residual out"),
-        *declare(c_void_p, "received packet"),
-        *declare(c_int64, "numel kind block group saturates adds_residual"),
+        *declare(c_void_p, "received packet terms"),
+        *declare(c_int64, "term_count numel kind block group saturates adds_residual"),
         *declare(c_double, "keep alpha divisor unit scale carried_scale"),
     )
 
@@ -41,12 +42,15 @@ def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
     `dispatch` must have validated the operands.
     """
     numel = hop.x.numel
-    inputs = (hop.x, hop.carried) if hop.received is None or hop.keep else (None, None)
+    keeps_x = hop.received is None or hop.keep
+    inputs = (hop.x, hop.carried) if keeps_x and not hop._terms else (None, None)
     rows = map(_describe_row, (*inputs, hop.residual, hop.out))
     packets = [None if data is None else data.data_ptr() for data in (hop.received, packet)]
+    terms = array("q", map(Tensor.data_ptr, hop._terms))
     layout = numel, form.kind, min(form.block, numel), min(form.group, numel), form.saturates
     factors = hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale, hop.carried_scale
-    library.run_kernel("hop", _Hop(*rows, *packets, *layout, hop.adds_residual, *factors), numel, form.group)
+    job = _Hop(*rows, *packets, *terms.buffer_info(), *layout, hop.adds_residual, *factors)
+    library.run_kernel("hop", job, numel, form.group)
 
 
 def _describe_row(row: Row | None) -> tuple[int | None, ...]:
