@@ -23,8 +23,10 @@
 /* A loop whose arrays are identical or disjoint, so that it can be vectorized without alias checks. */
 #if defined(__GNUC__) && !defined(__clang__)
 #define EACH(n) _Pragma("GCC ivdep") for (int64_t i = 0; i < (n); i++)
+#define EACH_UNROLLED(n) _Pragma("GCC unroll 4") EACH(n) /* for the shortest bodies; Clang unrolls them by itself */
 #else
 #define EACH(n) for (int64_t i = 0; i < (n); i++)
+#define EACH_UNROLLED EACH
 #endif
 
 /* Define the function `name`, which calls `body` and whose code is not copied into its callers.
@@ -91,6 +93,9 @@ INLINE void unpack_codes(const uint8_t *bytes, int64_t size, int bits, int64_t a
 #define END_STREAMING _mm_sfence()
 INLINE void stream_floats(float *to, const float *from, int64_t n) {
     for (; n && (uintptr_t)to % 16; n--) *to++ = *from++;
+    for (; n >= 16; n -= 16, to += 16, from += 16) {
+        UNROLL_9 for (int i = 0; i < 16; i += 4) _mm_stream_ps(to + i, _mm_loadu_ps(from + i));
+    }
     for (; n >= 4; n -= 4, to += 4, from += 4) _mm_stream_ps(to, _mm_loadu_ps(from));
     while (n--) *to++ = *from++;
 }

@@ -1,6 +1,7 @@
 """Tests that the C kernels match the eager PyTorch code bitwise, and never access memory out of bounds."""
 
 import contextlib
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,9 +12,10 @@ from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
 from ptcollect.codecs.cast import Cast, GatheringCast
 from ptcollect.kernels.cpu import try_select
-from ptcollect.kernels.dispatch import try_hop
+from ptcollect.kernels.dispatch import try_accumulate, try_hop
 from ptcollect.kernels.library import describe_kernels
 from ptcollect.kernels.row import Segments
+from ptcollect.reducers.averaging import partial_scale
 from tests.support.hops import (
     KEY,
     KINDS,
@@ -45,6 +47,8 @@ TOPK = st.builds(
     chunk=st.just(4096) | st.integers(1, 3000),
     values=st.sampled_from([None, "sign", "bf16"]),
 )
+FLOAT32 = GatheringCast(torch.float32)
+HAS_FMA = torch.backends.cpu.get_cpu_capability() != "DEFAULT"
 either_way = pytest.mark.parametrize("mode", [contextlib.nullcontext, kernels_off], ids=["fused", "eager"])
 
 
@@ -75,11 +79,35 @@ def test_the_fused_codec_kernel_matches_eager_bitwise(name, data):
     assert_matches_eager(data.draw(cases(CODECS[name])), try_hop)
 
 
-@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="torch rounds subnormals twice here")
+@pytest.mark.skipif(not HAS_FMA, reason="torch rounds subnormals twice here")
 @seeded(100)
-@given(cases(st.just(GatheringCast(torch.float32))))
+@given(cases(st.just(FLOAT32)))
 def test_the_fused_float32_kernel_matches_eager_bitwise(case):
     assert_matches_eager(case, try_hop)
+
+
+@pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.parametrize("codec", [*map(codecs.by_name, CODECS), codecs.int4(37), FLOAT32], ids=repr)
+def test_summing_packets_in_one_pass_matches_eager_bitwise(codec, count):
+    numel, scale = 1027, partial_scale(torch.float32, count)
+    for kind in KINDS if codec is not FLOAT32 or HAS_FMA else ["normal"]:
+        *terms, last = (codec.encode(draw_values(kind, numel, seed), KEY) for seed in range(count))
+        fused, eager = torch.ones(2, 2, numel)
+        unread = Row.over(torch.full((numel,), torch.nan))
+        hop = Hop(unread, received=last, keep=scale, alpha=scale, divisor=count * scale, _terms=tuple(terms))
+        packet = try_hop(codec, replace(hop, out=Row.over(fused[0]), residual=Row.over(fused[1])))
+        with kernels_off():
+            codec.hop(replace(hop, out=Row.over(eager[0]), residual=Row.over(eager[1])), KEY)
+        assert_same_bits([fused, codec.decode(packet, numel, torch.float32)], [eager, eager[0]])
+
+
+@pytest.mark.parametrize("offset", range(4))
+def test_a_long_float32_packet_is_copied_to_unaligned_leaves(offset):
+    x = draw_values("normal", 2**19 + 23, 0)
+    memory = torch.zeros(len(x) + 8)
+    leaves = memory[offset : offset + len(x)].tensor_split([2, 41])
+    assert try_accumulate(FLOAT32, x.view(torch.uint8), Row.over(*leaves), torch.float32, 0.0, 1.0)
+    assert_same_bits([memory], [torch.nn.functional.pad(x, (offset, 8 - offset))])
 
 
 @seeded(150)

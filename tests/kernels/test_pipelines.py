@@ -2,11 +2,13 @@
 
 import contextlib
 import itertools
+from unittest import mock
 
 import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.kernels import cpu
 from tests.support import oracle
 from tests.support.hops import draw_values, kernels_off
 from tests.support.ranks import on_ranks
@@ -46,6 +48,14 @@ def test_large_dense_bucket_is_averaged_correctly_with_kernels_on_one_rank_only(
         got = pipeline(trees[rank], donate=donate)
     torch.testing.assert_close(got, mean)
     assert oracle.same_bits(got, simulated)
+
+
+def test_all_to_all_avg_sums_without_a_pass_of_its_own(monkeypatch):
+    monkeypatch.delenv("PTCOLLECT_KERNELS", raising=False)
+    n = 4
+    with mock.patch.object(cpu, "run_hop", wraps=cpu.run_hop) as run_hop:
+        pc.simulate(pc.chain(pc.compress("sqrt8"), pc.all_to_all_avg()), [torch.ones(4096)] * n)
+    assert run_hop.call_count / n == 2 * n  # a rank encodes n chunks, averages one, and decodes the others
 
 
 def test_large_uncompressed_leaves_are_sent_in_separate_messages():
