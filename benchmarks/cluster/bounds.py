@@ -14,6 +14,8 @@ MAX_PYTHON_GROWTH = 1.3
 MAX_LAUNCHES = {"dense": 26, "int8": 90}
 """For GPT-2 in the large world, where DDP makes 13."""
 MAX_INT8_ERROR = 0.012
+MAX_UPLINKS = {("resnet50", LARGE_WORLD, "int8"): 0.52}
+"""Exceptions to `LIMITS`, by model, world size and method. Padding for 512 ranks adds more to small buckets."""
 
 
 class Bound(NamedTuple):
@@ -69,14 +71,15 @@ def bound_cpu_time(method: str, cost: StepCost, baseline: StepCost) -> list[Boun
     return [Bound("CPU time of the step / the baseline's", cost.total_ms / baseline.total_ms, LIMITS[method].cpu_time)]
 
 
-def bound_traffic(method: str, world: int, cost: StepCost) -> list[Bound]:
+def bound_traffic(method: str, world: int, cost: StepCost, model: str = "gpt2") -> list[Bound]:
     """Return a step's inter-node bytes, control message rounds and NCCL connections, each paired with its limit.
 
-    These limits apply to every model.
+    These limits apply to every model, except as in `MAX_UPLINKS`.
     """
     limits = LIMITS[method]
+    max_uplink = MAX_UPLINKS.get((model, world, method), limits.uplink)
     return [
-        Bound("bytes that leave a node / float32 gradient", cost.uplink, limits.uplink),
+        Bound("bytes that leave a node / float32 gradient", cost.uplink, max_uplink),
         Bound("control rounds", cost.control, limits.control_passes * math.ceil(math.log2(world))),
         Bound("point-to-point connections", cost.peers, max(NODE_SIZE, world // NODE_SIZE)),
     ]

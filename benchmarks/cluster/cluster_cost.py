@@ -101,7 +101,7 @@ def bound_costs(costs: Costs, baseline_method: str) -> list[Bound]:
     for (model, world, method), cost in costs.items():
         if method not in bounds.LIMITS:
             continue
-        case_bounds = bounds.bound_traffic(method, world, cost)
+        case_bounds = bounds.bound_traffic(method, world, cost, model)
         if model == "gpt2" and (baseline := costs.get((model, world, baseline_method))):
             case_bounds += bounds.bound_host_counts(method, cost, baseline)
             case_bounds += bounds.bound_cpu_time(method, cost, baseline)

@@ -66,7 +66,8 @@ RACES = {
         Race("tiny", {"ddp dense/ddp": None, "bare dense/ddp": None} | _SQRT8),
         Race("adapters", {"ddp dense/ddp": 1.2, "bare dense/ddp": 1.2} | _SQRT8),
         Race("channels_last", {"ddp dense/ddp": 1.4, "ddp int8/ddp": 1.2} | _SQRT8),
-        Race("bfloat16", {"ddp dense/ddp": 1.05, "ddp int8/ddp": 1.2} | _SQRT8),
+        # The float32 residual of "int8" alone takes a bfloat16 model to 1.17.
+        Race("bfloat16", {"ddp dense/ddp": 1.05, "ddp int8/ddp": 1.3} | _SQRT8),
     ],
     "four": [
         Race("large", {"call dense/all_reduce": 0.8}, ranks=4),
