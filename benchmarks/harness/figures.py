@@ -62,7 +62,7 @@ def machine(tcp: str) -> dict[str, Any]:
     system = Path("/proc/sys/net/ipv4/tcp_congestion_control")
     default_tcp = system.read_text().strip() if system.exists() else "unknown"
     return {
-        "cpu": _read_cpu_name(),
+        "cpu": read_cpu_name(),
         "cores": os.cpu_count(),
         "load_before": round(os.getloadavg()[0], 2),
         "kernel": platform.release(),
@@ -75,9 +75,11 @@ def machine(tcp: str) -> dict[str, Any]:
     }
 
 
-def _read_cpu_name() -> str:
-    match = re.search(r"model name\s*:\s*(.+)", Path("/proc/cpuinfo").read_text())
-    return match[1].strip() if match else platform.processor()
+def read_cpu_name() -> str:
+    """Return the CPU's name with its family and model, because a virtual machine's name may omit the generation."""
+    fields = dict(re.findall(r"(?m)^(model name|cpu family|model)\s*: (.+)", Path("/proc/cpuinfo").read_text()))
+    name = fields.get("model name", platform.processor()).strip()
+    return f"{name} (family {fields['cpu family']}, model {fields['model']})" if "cpu family" in fields else name
 
 
 def _read_revision() -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -19,9 +20,10 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR
+from benchmarks import RESULTS_DIR, ROOT
 from benchmarks.harness.distant import Distant, network
 from benchmarks.harness.figures import machine
+from benchmarks.harness.processes import free_port
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
@@ -97,12 +99,32 @@ def launch(
     if isinstance(link, str):
         link = Distant(None if link == "loopback" else link, tcp="reno")
     with tempfile.TemporaryDirectory() as folder, network(ranks // ranks_per_node, link) as net:
-        result, module = Path(folder, "result"), sys.modules[function.__module__].__spec__.name
-        job = json.dumps([module, function.__name__, args, threads, pins, str(result)])
+        result = Path(folder, "result")
+        command = _build_command(function, args, threads, pins, result)
         prefixes = tuple(prefix for prefix in net.prefixes for _ in range(ranks_per_node))
         nodes = {"LOCAL_WORLD_SIZE": str(ranks_per_node)} if ranks_per_node > 1 else {}
-        replace(net, prefixes=prefixes).run([sys.executable, "-m", __spec__.name, job], timeout, nodes)
+        replace(net, prefixes=prefixes).run(command, timeout, nodes)
         return json.loads(result.read_text())
+
+
+def launch_with_mpi(mpiexec: str, function: Callable[..., Any], *args: Any) -> Any:
+    """Like `launch` for two unpinned ranks on one host, which `mpiexec` starts so that they can also use MPI."""
+    rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    environment = {**os.environ, **rendezvous, "GLOO_SOCKET_IFNAME": "lo"}
+    with tempfile.TemporaryDirectory() as folder:
+        result = Path(folder, "result")
+        command = _build_command(function, args, threads=1, pins=False, result=result)
+        first, second = (["-n", "1", "env", f"RANK={rank}", *command] for rank in range(2))
+        subprocess.run([mpiexec, *first, ":", *second], cwd=ROOT, env=environment, check=True)
+        return json.loads(result.read_text())
+
+
+def _build_command(
+    function: Callable[..., Any], args: tuple[Any, ...], threads: int, pins: bool, result: Path
+) -> list[str]:
+    module = sys.modules[function.__module__].__spec__.name
+    job = json.dumps([module, function.__name__, args, threads, pins, str(result)])
+    return [sys.executable, "-m", __spec__.name, job]
 
 
 def read_results(benchmark: str) -> Any:
