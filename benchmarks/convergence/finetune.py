@@ -73,12 +73,16 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
     return loss.item() / dist.get_world_size()
 
 
+def build_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+
+
 def set_up(model: nn.Module, hook: str) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Wrap `model` in DDP with the synchronization method named `hook`; return the DDP module and its optimizer.
 
     Every method uses ``gradient_as_bucket_view``, which saves a copy of the gradients.
     """
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+    optimizer = build_optimizer(model)
     ddp = wrap_in_ddp(model, hook if hook in RIVALS else "ddp")
     if hook not in RIVALS:
         pc.attach(PIPELINES[hook], ddp, optimizer)
