@@ -9,19 +9,20 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from benchmarks.harness.hooks import RIVALS, read_results
+from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import HEADLINE_CONTENDERS, LINK_TITLES, name_contender
-from benchmarks.sync.link_speed import LINKS
+from benchmarks.sync.link_speed import LINKS, ONE_RANK
 
 STYLE: dict[Any, Any] = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
 LINES = {
-    "ddp": ("#212121", "o"),
-    "fp16": ("#616161", "s"),
-    "stock_bf16": ("#8d6e63", "D"),
-    "sqrt8": ("#3f51b5", "s"),
-    "sqrt4": ("#cc3399", "v"),
+    "ddp": ("#212121", "o", "--"),
+    "fp16": ("#616161", "s", "--"),
+    "stock_bf16": ("#8d6e63", "D", "--"),
+    "sqrt8": ("#3f51b5", "s", "-"),
+    "sqrt4": ("#cc3399", "v", "-"),
+    ONE_RANK: ("#2e7d32", "x", ":"),
 }
-"""Color and marker by contender."""
+"""Color, marker and line style by contender."""
 SPACING = 0.03
 """The horizontal offset between contenders, which keeps their error bars apart."""
 
@@ -36,7 +37,7 @@ def draw_step_times(path: Path) -> None:
             samples = [results[link]["seconds"][hook] for link in LINKS]
             seconds = [median(each) for each in samples]
             ranges = [(median(each) - min(each), max(each) - median(each)) for each in samples]
-            (color, marker), dashes = LINES[hook], "--" if hook in RIVALS else "-"
+            color, marker, dashes = LINES[hook]
             places = [place + SPACING * (index - len(HEADLINE_CONTENDERS) // 2) for place in range(len(titles))]
             label = name_contender(hook).strip("`")
             axes.plot(places[0], seconds[0], color=color, marker=marker)  # loopback is measured in a run of its own

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from benchmarks.harness.hooks import RIVALS
+from benchmarks.sync.link_speed import ONE_RANK
 
-HEADLINE_CONTENDERS = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp")
+HEADLINE_CONTENDERS = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp", ONE_RANK)
 """The contenders in the README's table and chart."""
 LINK_TITLES = {
     "loopback": "One host",
@@ -27,4 +28,4 @@ FROM_SCRATCH = {
 
 def name_contender(hook: str) -> str:
     """Return the display title of a method in `finetune` or `link_speed`; pipeline names are shown as quoted code."""
-    return {**RIVALS, "diloco_int4": "DiLoCo, int4, every 4"}.get(hook, f'`"{hook}"`')
+    return {**RIVALS, ONE_RANK: ONE_RANK, "diloco_int4": "DiLoCo, int4, every 4"}.get(hook, f'`"{hook}"`')

@@ -1,7 +1,7 @@
 """Repeat the manual's measurements and predictions, and update the pages and the README. Needs root and vde.
 
-It takes about 110 minutes on an idle machine with two cores and 16 GB. A benchmark that fails or misses a target does
-not stop the others, and makes the exit code 1.
+`direct_call` also needs mpich and mpi4py. It all takes about 110 minutes on an idle machine with two cores and 16 GB.
+A benchmark that fails or misses a target does not stop the others, and makes the exit code 1.
 """
 
 from __future__ import annotations

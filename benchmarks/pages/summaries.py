@@ -25,8 +25,8 @@ from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLE
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
 from benchmarks.pages.tables import format_table
-from benchmarks.sync import core_speed
-from benchmarks.sync.link_speed import CONTENDERS, LINKS
+from benchmarks.sync import core_speed, direct_call
+from benchmarks.sync.link_speed import CONTENDERS, LINKS, ONE_RANK
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
 CLUSTER_ROWS = (
@@ -52,7 +52,15 @@ def add_source(table: str, title: str) -> str:
 def format_link_speed() -> str:
     columns = [read_results("link_speed")[link]["seconds"] for link in LINKS]
     rows = ([name_contender(hook), *(f"{median(each[hook]):.2f}" for each in columns)] for hook in CONTENDERS)
-    return format_table(["Seconds per step", *(LINK_TITLES[link] for link in LINKS)], rows)
+    table = format_table(["Seconds per step", *(LINK_TITLES[link] for link in LINKS)], rows)
+    cpu = read_results("link_speed")[LINKS[-1]]["machine"]["cpu"]
+    return f"{table}\n\nMedians of {len(columns[-1]['ddp'])} steps on {cpu}."
+
+
+def format_direct_call() -> str:
+    result = read_results("direct_call")["calls"]
+    source = f"Measured on {result['machine']['cpu']}, with MPICH {result['mpich']}."
+    return f"{direct_call.format_calls(result['seconds'])}\n\n{source}"
 
 
 def format_race() -> str:
@@ -142,15 +150,15 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """Return the README's table: the step times of five contenders, with their loss and memory."""
+    """Return the README's table: the step times of the main contenders, with their loss and memory."""
     hooks, rows = HEADLINE_CONTENDERS, []
-    for link, title in (("200mbit", "at 200 Mbit/s"), ("loopback", "on one host")):
+    for link, title in (("500mbit", "at 500 Mbit/s"), ("200mbit", "at 200 Mbit/s"), ("loopback", "on one host")):
         samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
         cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
         rows.append([f"Seconds per step {title}", *cells])
-    runs = [read_results("finetune")[f"{hook}, loopback"] for hook in hooks]
-    rows.append(["Held-out loss after 20 steps", *(f"{run['loss']:.4f}" for run in runs)])
-    rows.append(["Peak GB per rank on one host", *(f"{run['peak_bytes'] / 1e9:.1f}" for run in runs)])
+    runs = [read_results("finetune")[f"{hook}, loopback"] for hook in hooks if hook != ONE_RANK]
+    rows.append(["Held-out loss after 20 steps", *(f"{run['loss']:.4f}" for run in runs), "not measured"])
+    rows.append(["Peak GB per rank on one host", *(f"{run['peak_bytes'] / 1e9:.1f}" for run in runs), "not measured"])
     return format_table(["Measure", *map(name_contender, hooks)], rows)
 
 
@@ -166,6 +174,7 @@ def format_sources(sources: tuple[Source, ...]) -> str:
 SUMMARIES = {
     "headlines": format_headlines,
     "link_speed": format_link_speed,
+    "direct_call": format_direct_call,
     "race": format_race,
     "sites": format_sites,
     "clusters": format_clusters,

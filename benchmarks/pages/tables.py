@@ -58,6 +58,18 @@ def format_shapes() -> str:
     return format_table(["Model", *entries.values()], rows)
 
 
+def format_tiny_cost() -> str:
+    """Return a sentence with the milliseconds that the pipelines add to the tiny model's step."""
+    workloads = [race.workload for race in targets.RACES["shapes"]]
+    seconds = read_results("fast_links")["shapes"]["races"][workloads.index("tiny")]
+    stock = 1000 * median(seconds["ddp"])
+    costs = [1000 * median(samples) - stock for name, samples in seconds.items() if name != "ddp"]
+    return (
+        f"With {SHAPES['tiny']}, plain DDP takes {stock:.1f} ms per step, "
+        f"and these pipelines add {min(costs):.1f} to {max(costs):.1f} ms."
+    )
+
+
 def format_steps_to_loss() -> str:
     """Tabulate the steps that each method of `loss_curves` needs to reach the target loss."""
     runs = {name: steps for name in SIMULATED if (steps := list_steps_to_target(name))}
@@ -109,6 +121,7 @@ TABLES = {
     "long_link_plan": lambda: distance.format_plan(read_results("long_links")),
     "plan_accuracy": format_plan_accuracy,
     "shapes": format_shapes,
+    "tiny_cost": format_tiny_cost,
     "steps_to_loss": format_steps_to_loss,
     "recipes": lambda: format_recipes(1000, omitted=FROM_SCRATCH),
     "long_recipes": lambda: format_recipes(3000),
