@@ -19,6 +19,10 @@ _UNDER_MUON = (
     f"Under Muon, attach {FOR_MUON!r} instead of sqrt4, with DDP or HSDP. "
     "That avoids most of the extra steps, and takes up to 8 more bytes per parameter on a rank."
 )
+_WITHOUT_GATHERS = (
+    "The model also fits under DDP, with {} GB per GPU. DDP gathers no weights, so without NVLink it can be several "
+    "times as fast as its row says. To compare, run again with --wrapper ddp, and one GPU's step time as --compute."
+)
 
 Remark = tuple[Choice, str]
 """A passage of the advice, after the choice that it is about."""
@@ -39,8 +43,8 @@ def advise(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Ite
     """Yield the advice, given the table's `rows` and the pipelines that the user has `named`."""
     choices = list_choices(job, rows, named)
     stock = choices[0]
-    fitting = [choice for choice in choices if choice.fits]
-    if not stock.fits:
+    fitting = [choice for choice in choices if choice.fits(stock)]
+    if not stock.fits(stock):
         yield stock, _describe_overflow(job, stock)
     if not fitting:
         best = choose([choice for choice in choices if choice.shards == stock.shards])
@@ -58,6 +62,9 @@ def advise(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Ite
                 advised.append(choice)
                 yield choice, f"If you need the model sharded over {choice.shards} GPUs:\n{text}"
     yield from _compare_alternatives(advised, fitting)
+    ddp = next((choice for choice in fitting if choice.shards < stock.shards), None)
+    if job.wrapper == "hsdp" and ddp is not None:  # the share of the gathers in --compute is unknown
+        yield ddp, _WITHOUT_GATHERS.format(format_gigabytes(ddp.gpu_bytes))
     if sqrt4 := next((choice for choice in advised if choice.row.name == "sqrt4"), None):
         yield sqrt4, _UNDER_MUON
 
@@ -94,7 +101,7 @@ def _list_for_layout(job: PlanJob, user_wrapper: str, names: list[str], rows: Se
 def _is_worth_planning(job: PlanJob, name: str, choices: list[Choice]) -> bool:
     """Return whether the advice could mention this pipeline if its traffic were free. Planning it takes seconds."""
     stock, *others = choices
-    rivals = [choice for choice in others if choice.fits and choice.shards == stock.shards]
+    rivals = [choice for choice in others if choice.fits(stock) and choice.shards == stock.shards]
     best = choose([stock, *(choice for choice in rivals if choice.row.name != FINE_TUNING)])
     required_gain = MIN_BREAK_EVEN if name == DILOCO else ALLOWANCES.get(name, 1)
     return best.allowance * best.seconds > required_gain * job.compute
@@ -138,7 +145,7 @@ def _describe_choice(choice: Choice, stock: Choice) -> str:
 
 def _describe_overflow(job: PlanJob, stock: Choice) -> str:
     fix = "Shard it over more GPUs." if job.wrapper == "fsdp" else "Shard it over all GPUs, with --wrapper fsdp."
-    if job.keeps_unsharded_gradients:
+    if replace(job, micro_batches=1).predict_gpu_bytes() < GPU_BYTES:
         fix = "To keep the gradients sharded, reduce them in every backward pass. "
         fix += "Then omit --micro-batches, and pass the time of one micro-batch as --compute."
     size = format_gigabytes(stock.gpu_bytes)

@@ -29,7 +29,14 @@ mesh = torch.distributed.init_device_mesh(
 policy = MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16)
 fully_shard(model, mesh=mesh, mp_policy=policy)  # each layer first, as usual
 # Create the optimizer here."""
-_NO_SYNC = {"ddp": "no_sync()", "hsdp": "set_requires_all_reduce(False)", "fsdp": "set_requires_gradient_sync(False)"}
+_ACCUMULATION = {
+    "attach": "# Use handle.no_sync() in all but the last micro-batch.",
+    "ddp": "# Use model.no_sync() in all but the last micro-batch.",
+    "hsdp": "# Before each micro-batch: model.set_requires_all_reduce(is_last)",
+    "fsdp": "# Before each micro-batch: model.set_requires_gradient_sync(is_last)",
+}
+_ACTIVATION_BYTES = 16e9
+_BUFFER_FACTOR = 1.05
 
 
 @dataclass(frozen=True)
@@ -46,10 +53,10 @@ class Choice:
     gpu_bytes: float = 0.0
     shards: int = 1
 
-    @property
-    def fits(self) -> bool:
-        """Whether a GPU has the memory for it."""
-        return self.gpu_bytes < GPU_BYTES
+    def fits(self, stock: Choice) -> bool:
+        """Return whether it leaves room for activations on a GPU, or about as much as the user's `stock` setting."""
+        limit = max(GPU_BYTES - _ACTIVATION_BYTES, _BUFFER_FACTOR * stock.gpu_bytes)
+        return self.gpu_bytes < min(limit, GPU_BYTES)
 
 
 def build_choice(job: PlanJob, row: Candidate, user_wrapper: str) -> Choice:
@@ -75,7 +82,7 @@ def build_one_node(job: PlanJob, user_wrapper: str) -> Choice:
     batches = job.world // ranks
     choice = build_choice(*job.shrink_to_node(ranks, batches), user_wrapper)
     cost = f"Accumulate {batches} times as many micro-batches per step."
-    if job.wrapper != "ddp":
+    if choice.shards > 1:
         cost += " Reduce the gradients in every backward pass, so that they stay sharded."
     if job.wrapper != user_wrapper:
         name = f"{job.wrapper.upper()} on {name}"
@@ -109,15 +116,13 @@ def _format_code(job: PlanJob, row: Candidate, user_wrapper: str) -> Iterator[st
         yield _SHARDING.format(shape=(job.world,), names='("shard",)')
     elif user_wrapper != "ddp":
         yield _DDP
-        if job.param_dtype == torch.float32:
-            yield '# Run forward under torch.autocast("cuda", torch.bfloat16).'
+        yield '# Run forward under torch.autocast("cuda", torch.bfloat16).'
     if attaches:
         yield f"import ptcollect as pc\nhandle = pc.attach({_format_arguments(job, row)})"
     elif job.wrapper == "ddp" and not job.is_plain_ddp_stock:
         yield _HOOK
     if job.micro_batches > 1 and job.world > 1:
-        no_sync = "handle.no_sync()" if attaches else f"model.{_NO_SYNC[job.wrapper]}"
-        yield f"# Use {no_sync} in all but the last micro-batch."
+        yield _ACCUMULATION["attach" if attaches else job.wrapper]
     if runs_on_weights(row.pipeline):
         yield "# Train here.\nhandle.finish()  # on every rank, before you save the model"
 

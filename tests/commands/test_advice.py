@@ -169,7 +169,9 @@ def predict_programs(job, advised, file):
         if shards < world:
             batches = world // node_size if node_size < world else world
             programs[shards, "one node"] = predict_node(layout, batches, file), model
-    return {program: cost for program, cost in programs.items() if cost[1] < 80e9}
+    _, own_bytes = programs.get((max(layouts), "stock"), (None, 80e9))
+    limit = min(max(64e9, 1.05 * own_bytes), 80e9)
+    return {program: cost for program, cost in programs.items() if cost[1] < limit}
 
 
 def check_on_gpus(job, advice, choices, file):
@@ -193,7 +195,7 @@ def check_on_gpus(job, advice, choices, file):
         attaches_between_nodes = "attach" in code and job["world"] > job["ranks-per-node"]
         assert ("NCCL_LAUNCH_ORDER_IMPLICIT=1" in code) == attaches_between_nodes, advice
         if shards > 1 and pipeline == "one node":
-            assert "last micro-batch" not in code
+            assert "micro-batch" not in code
 
 
 def check_advice(job, file):
@@ -238,7 +240,6 @@ def test_the_advice_on_cpus_is_within_a_tenth_of_the_fastest_measured_choice(lin
     results = read_results("link_speed")
     measured = {name: median(times) for name, times in results[link]["seconds"].items()}
     compute = min(map(median, results["loopback"]["seconds"].values()))
-    measured.setdefault("one rank", 2 * compute)
     network = "--ranks-per-node 2" if link == "loopback" else f"--bandwidth {link} --latency 100us"
     advice = read_advice(f"--params 82M --world 2 {network} --compute {compute}s --pipelines dense")
     ((name, predicted, _),) = read_choices(advice)
@@ -337,6 +338,23 @@ def test_ddp_is_advised_for_lora_that_fits_one_gpu():
     advice = read_advice(f"{job} --params 500k --frozen-params 8B")
     assert [name for name, _, _ in read_choices(advice)] == ["stock DDP", "the stock setting"]
     assert re.findall(r"needs (\S+) GB", advice) == ["16", "2"]
+
+
+def test_ddp_is_not_advised_if_it_leaves_no_room_for_activations():
+    job = "--backend nccl --wrapper fsdp --world 4 --inside-bandwidth 4GB/s --param-dtype bfloat16 --compute 4s"
+    assert "DDP" not in read_advice(f"{job} --params 500k --frozen-params 39B")
+
+
+def test_a_job_under_hsdp_is_told_to_compare_ddp_and_to_switch_its_all_reduce_back_on():
+    job = "--backend nccl --wrapper hsdp --world 4 --ranks-per-node 2 --compute 7s --micro-batches 4 --pipelines dense"
+    advice = read_advice(f"{job} --params 500k --frozen-params 4B")
+    assert re.search(r"fits under DDP, with 16 GB.*--wrapper ddp", advice)
+    assert "set_requires_all_reduce(is_last)" in advice
+
+
+def test_sharded_gradients_are_not_proposed_if_they_do_not_fit_either():
+    job = "--backend nccl --wrapper fsdp --params 70B --world 8 --compute 20s --micro-batches 4"
+    assert "Shard it over more GPUs" in read_advice(job)
 
 
 def test_unsharded_gradients_count_only_where_fsdp_skips_the_reduction():
