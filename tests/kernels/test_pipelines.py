@@ -71,3 +71,16 @@ def test_autograd_notices_that_a_kernel_overwrote_a_donated_leaf(rank, n):
     pc.chain(pc.compress("int8"), pc.ring_reduce())(leaf, donate=True)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         loss.backward()
+
+
+def test_all_to_all_avg_calls_the_accumulate_of_a_derived_codec():
+    calls = []
+
+    class Counted(type(pc.codecs.sqrt8())):
+        def accumulate(self, *args, **kwargs):
+            calls.append(args)
+            return super().accumulate(*args, **kwargs)
+
+    n = 3
+    pc.simulate(pc.chain(pc.compress(Counted(256)), pc.all_to_all_avg()), [torch.ones(4096)] * n)
+    assert len(calls) >= 2 * n * (n - 1)  # for the terms before the last, and for the other ranks' means
