@@ -36,7 +36,6 @@ _ACCUMULATION = {
     "fsdp": "# Before each micro-batch: model.set_requires_gradient_sync(is_last)",
 }
 _ACTIVATION_BYTES = 16e9
-_BUFFER_FACTOR = 1.05
 
 
 @dataclass(frozen=True)
@@ -54,9 +53,9 @@ class Choice:
     shards: int = 1
 
     def fits(self, stock: Choice) -> bool:
-        """Return whether it leaves room for activations on a GPU, or about as much as the user's `stock` setting."""
-        limit = max(GPU_BYTES - _ACTIVATION_BYTES, _BUFFER_FACTOR * stock.gpu_bytes)
-        return self.gpu_bytes < min(limit, GPU_BYTES)
+        """Return whether it leaves room for activations on a GPU, or half as much as the user's `stock` setting."""
+        stock_room = max(GPU_BYTES - stock.gpu_bytes, 0.0)
+        return GPU_BYTES - self.gpu_bytes > min(_ACTIVATION_BYTES, stock_room / 2)
 
 
 def build_choice(job: PlanJob, row: Candidate, user_wrapper: str) -> Choice:

@@ -170,7 +170,7 @@ def predict_programs(job, advised, file):
             batches = world // node_size if node_size < world else world
             programs[shards, "one node"] = predict_node(layout, batches, file), model
     _, own_bytes = programs.get((max(layouts), "stock"), (None, 80e9))
-    limit = min(max(64e9, 1.05 * own_bytes), 80e9)
+    limit = max(64e9, (own_bytes + 80e9) / 2)
     return {program: cost for program, cost in programs.items() if cost[1] < limit}
 
 
