@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-import torch
-
 from ptcollect.commands.candidates import Candidate, as_code, needs_nodes, one_rank_alone
 from ptcollect.commands.gpu_candidates import STOCK
 from ptcollect.commands.job import GPU_BYTES, PlanJob

@@ -83,4 +83,4 @@ def test_all_to_all_avg_calls_the_accumulate_of_a_derived_codec():
 
     n = 3
     pc.simulate(pc.chain(pc.compress(Counted(256)), pc.all_to_all_avg()), [torch.ones(4096)] * n)
-    assert len(calls) >= 2 * n * (n - 1)  # for the terms before the last, and for the other ranks' means
+    assert len(calls) == n * (n - 1)  # on each rank, for the terms before the last
