@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -24,6 +25,7 @@ from benchmarks import RESULTS_DIR, ROOT
 from benchmarks.harness.distant import Distant, network
 from benchmarks.harness.figures import machine
 from benchmarks.harness.processes import free_port
+from ptcollect.interpreters.runtime.threads import disable_preemption
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
@@ -117,6 +119,15 @@ def launch_with_mpi(mpiexec: str, function: Callable[..., Any], *args: Any) -> A
         first, second = (["-n", "1", "env", f"RANK={rank}", *command] for rank in range(2))
         subprocess.run([mpiexec, *first, ":", *second], cwd=ROOT, env=environment, check=True)
         return json.loads(result.read_text())
+
+
+def call_without_preemption(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call `function` so that the threads and processes that it starts have Linux's policy ``SCHED_BATCH``.
+
+    Without a spare core, gloo's I/O thread otherwise stalls a small all-reduce for milliseconds, which favors us.
+    """
+    with ThreadPoolExecutor(1, initializer=disable_preemption) as pool:
+        return pool.submit(function, *args, **kwargs).result()
 
 
 def _build_command(

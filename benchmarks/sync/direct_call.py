@@ -32,14 +32,14 @@ from torch import Tensor
 import ptcollect as pc
 from benchmarks.cluster.bounds import Bound
 from benchmarks.harness.figures import ratio, read_cpu_name, table
-from benchmarks.harness.hooks import launch_with_mpi, reduce_max, save_result
+from benchmarks.harness.hooks import call_without_preemption, launch_with_mpi, reduce_max, save_result
 from benchmarks.harness.ranks import gradients
 from benchmarks.sync.core_speed import Samples
 
 SIZES = {"40 KB": (10_000, 100), "1 MB": (250_000, 30), "100 MB": (25_000_000, 2)}
 """The elements of the tensor, and the consecutive calls in one sample."""
 PIPELINES = ("dense", "sqrt8")
-PEERS = ("MPICH", "MPICH, 1 MB slices", "gloo")
+PEERS = ("MPICH", "MPICH, 1 MB slices", "gloo", "gloo, SCHED_BATCH")
 SLICE = 250_000  # elements
 LIMITS = {
     ("100 MB", "dense", "MPICH"): 0.65,
@@ -79,8 +79,8 @@ def build_sliced_call(x: Tensor) -> Callable[[], Tensor]:
     return average
 
 
-def average_with_gloo(x: Tensor) -> Tensor:
-    dist.all_reduce(x)
+def average_with_gloo(x: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
+    dist.all_reduce(x, group=group)
     return x.div_(dist.get_world_size())
 
 
@@ -103,6 +103,7 @@ def time_tensor(numel: int, count: int, repetitions: int) -> dict[str, list[floa
     copy = x.clone()
     calls = {name: partial(pc.parse(name), x) for name in PIPELINES}
     calls["gloo"] = partial(average_with_gloo, x.clone())
+    calls["gloo, SCHED_BATCH"] = partial(average_with_gloo, x.clone(), call_without_preemption(dist.new_group))
     calls["MPICH, in place"] = build_mpich_call(copy, copy)
     calls["MPICH, reused buffer"] = build_mpich_call(x, torch.empty_like(x))
     if numel > SLICE:

@@ -14,7 +14,7 @@ from torch import nn
 
 import ptcollect as pc
 from benchmarks.harness.figures import ratio
-from benchmarks.harness.hooks import launch, reduce_max
+from benchmarks.harness.hooks import call_without_preemption, launch, reduce_max
 from benchmarks.harness.workloads import CAPS, build_contender, build_workload
 
 
@@ -133,7 +133,8 @@ def time_contenders(workload: str, names: list[str], repetitions: int) -> dict[s
 def run_race(race: Race, repetitions: int) -> dict[str, list[float]]:
     """Launch the ranks for one comparison, and return each method's timing samples in seconds."""
     names = sorted({name for row in race.limits for name in row.split("/")})
-    return launch(time_contenders, race.workload, names, repetitions, ranks=race.ranks, link=race.link, pins=False)
+    start = functools.partial(call_without_preemption, launch) if race.workload == "tiny" else launch
+    return start(time_contenders, race.workload, names, repetitions, ranks=race.ranks, link=race.link, pins=False)
 
 
 def compute_ratio(seconds: dict[str, list[float]], row: str) -> float:
