@@ -15,14 +15,20 @@ from ptcollect.interpreters.planning.shapes import ShapeCache
 from tests.interpreters.planning.test_plan import run
 
 
-@pytest.mark.parametrize(("params", "bandwidth"), [("1M", "8mbit"), ("20M", "160mbit")])
-def test_the_reported_step_time_includes_compute(params, bandwidth):
+@pytest.mark.parametrize(
+    ("params", "bandwidth", "dense", "bf16"),
+    [
+        ("1M", "8mbit", "10 s", ("8.01 s", "0.8")),  # one bucket overlaps nothing; 7 and 6 ms of CPU time
+        ("20M", "160mbit", "7.42 s", ("6.74 s", "0.908")),  # backward hides two thirds; 89 and 69 ms of CPU time
+    ],
+)
+def test_the_reported_step_time_includes_compute(params, bandwidth, dense, bf16):
     link = ("--bandwidth", bandwidth, "--latency", "0s")
     output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "bf16").output
     rows = [re.split(" {2,}", line) for line in output.split("\n\n")[1].splitlines()[3:]]
     times = {row[0]: (row[1], row[2]) for row in rows}
-    assert times["dense"] == ("10 s", "1")  # 4 s of communication
-    assert times["bf16"] == ("8 s", "0.8")
+    assert times["dense"] == (dense, "1")  # 4 s of communication
+    assert times["bf16"] == bf16  # 2 s
 
 
 @pytest.mark.parametrize(("latency", "plans", "warnings"), [("1ms", 1, 0), ("1s", 2, 1)])
