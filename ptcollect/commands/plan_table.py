@@ -63,8 +63,8 @@ def format_legend(job: PlanJob, choices: Sequence[Choice], *, by_loss: bool, has
         lines.append("Extra steps: a cautious estimate for the same loss, from small models.")
     if weights := next((row.weights for row in rows if row.weights is not None), None):
         lines.append(f"+ weights: also gathers the weights as {weights!r}.")
-    if periods := [str(row.pipeline.period) for row in rows if row.pipeline.period > 1]:
-        lines.append(f"* Local steps between synchronizations, from the top: {', '.join(periods)}.")
+    periodic = [choice for choice in choices if choice.row.pipeline.period > 1]
+    lines += [f"* {choice.name} synchronizes every {choice.row.pipeline.period} steps." for choice in periodic]
     lines += [f"! Warning for {choice.name}: {warning}" for choice in choices for warning in choice.row.warnings]
     return "\n".join(lines)
 
