@@ -22,7 +22,7 @@ def clip_values(grads: dict[str, torch.Tensor | None]) -> dict[str, torch.Tensor
     return {name: None if grad is None else grad.clamp(-0.1, 0.1) for name, grad in grads.items()}
 
 
-@pc.reducer
+@pc.reducer(pointwise=True)  # it treats each element alone, so each leaf can keep its own scales
 async def direct_avg(bucket: torch.Tensor, comm: pc.Comm) -> torch.Tensor:
     """Send a flat bucket to every other rank in one exchange, and return the mean."""
     peers = [rank for rank in range(comm.size) if rank != comm.rank]

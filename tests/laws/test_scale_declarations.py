@@ -1,5 +1,6 @@
 """What custom codecs and reducers get for their declarations, and how `check_pipeline` tests these."""
 
+import warnings
 from dataclasses import dataclass, field, replace
 from unittest import mock
 
@@ -230,7 +231,7 @@ def test_an_undeclared_codec_gets_a_whole_bucket():
     assert pc.simulate(pc.chain(pc.bucketize(), pc.compress(one_scale()), direct_avg()), trees).bytes[0] == 4 + 35
 
 
-@pytest.mark.parametrize("declarations", [{}, {"averages": False, "pointwise": True}], ids=str)
+@pytest.mark.parametrize("declarations", [{"transpose": "self"}, {"averages": False, "pointwise": True}], ids=str)
 def test_a_reducer_that_reads_the_length_can_cut_its_bucket_into_equal_parts(declarations):
     @pc.reducer(**declarations)
     async def by_parts(x, comm):
@@ -355,10 +356,38 @@ async def signs_avg(x, comm):
     return await direct_avg.function(x.sign() * x.abs().mean(), comm)
 
 
-def test_check_pipeline_finds_a_mean_that_padding_changes():
-    check_pipeline(pc.chain(pc.bucketize(), signs_avg()), steps=1)
-    with pytest.raises(AssertionError, match=r'padded change the result of signs_avg.*averages="unweighted"'):
+@by_pairs(codec=("int8", "sqrt4", my_int8(), fixed()), backend=("gloo", "nccl"))
+def test_a_reducer_that_declares_nothing_gets_no_padding(codec, backend):
+    trees = [{"a": torch.full((3,), 8.0 * size), "b": torch.full((18,), -1.0 * size)} for size in (1, 3)]
+    pipeline = pc.chain(pc.bucketize(), pc.compress(codec), signs_avg())
+    magnitude = 2 * (3 * 8 + 18) / 21
+    expected = {"a": torch.full((3,), magnitude), "b": torch.full((18,), -magnitude)}
+    torch.testing.assert_close(pc.simulate(pipeline, trees, backend=backend).trees[0], expected, rtol=0.01, atol=0)
+
+
+@pytest.mark.parametrize("transpose", [None, "self"])
+def test_a_native_reducer_gets_large_buckets_only_if_they_cannot_change_its_result(transpose):
+    @pc.reducer(native=True, transpose=transpose)
+    async def native_avg(x, comm):
+        return await comm.all_reduce(x) / comm.size
+
+    plain, small = (plan_on_nccl(pc.chain(stage, native_avg())) for stage in (pc.bucketize(), pc.bucketize(8 << 20)))
+    assert (plain.messages == small.messages) == (transpose is None)
+
+
+def test_check_pipeline_suggests_pointwise_only_where_padding_would_help():
+    async def plain_avg(x, comm):
+        return await direct_avg.function(x, comm)
+
+    undeclared, declared = pc.reducer(plain_avg), pc.reducer(pointwise=True)(plain_avg)
+    with pytest.warns(RuntimeWarning, match=r"plain_avg\(\) gets no padding.*declare pointwise=True"):
+        check_pipeline(pc.chain(pc.bucketize(), pc.compress("int8"), undeclared()), steps=1)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        check_pipeline(pc.chain(pc.bucketize(), pc.compress("int8"), declared()), steps=1)
         check_pipeline(pc.chain(pc.bucketize(), pc.compress("int8"), signs_avg()), steps=1)
+        check_pipeline(pc.chain(pc.bucketize(), pc.compress("bf16"), undeclared()), steps=1)
+        check_pipeline(pc.chain(pc.compress("int8"), undeclared()), steps=1)
 
 
 def test_check_pipeline_finds_a_reducer_that_is_not_pointwise():
@@ -404,16 +433,6 @@ def test_check_pipeline_only_warns_if_the_blocks_of_an_undeclared_block_codec_sh
 
     with pytest.warns(RuntimeWarning, match="several leaves share a scale of two_levels"):
         pc.testing.check_pipeline(pc.chain(pc.bucketize(), pc.compress(two_levels()), pc.average()), steps=1)
-
-
-def test_a_reducer_that_declares_nothing_is_padded_with_zeros():
-    @pc.reducer
-    async def normalized(x, comm):
-        return await direct_avg.function(x / x.norm(), comm)
-
-    leaves = {"a": torch.tensor([3.0]), "b": torch.full((16,), 1.0)}
-    result = pc.simulate(pc.chain(pc.bucketize(), pc.compress(my_int8()), normalized()), [leaves] * 2).trees[0]
-    assert result["a"].item() == pytest.approx(3 / 5, rel=0.01)
 
 
 @pytest.mark.skipif(not hasattr(torch, "float8_e8m0fnu"), reason="this torch has no dtype for powers of two")

@@ -84,7 +84,7 @@ async def gathered_avg(x, comm, *, fork_depth=0):
     return await average_part(x, comm, 0, fork_depth)
 
 
-@pc.reducer(same_peers=True)
+@pc.reducer(same_peers=True, transpose="self")
 async def same_peers_avg(x, comm):
     return await average_part(x, comm, 0, 0)
 
