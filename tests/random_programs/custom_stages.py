@@ -89,7 +89,7 @@ async def same_peers_avg(x, comm):
     return await average_part(x, comm, 0, 0)
 
 
-@pc.reducer()
+@pc.reducer(transpose="self")
 async def root_avg(x, comm):
     """Average on rank 0, which makes a request for each peer, whereas the others make two."""
     if comm.rank != 0:

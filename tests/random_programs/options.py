@@ -459,9 +459,16 @@ def add_steps(program):
 RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, drop_integers, avoid_overflow, add_steps)
 
 
+def may_deadlock(program):
+    """Return whether a reducer with unequal numbers of requests runs beside another reducer."""
+    if program.route == "partition":
+        return program.reducer == "through root"
+    return program.route == "server"
+
+
 def is_stated_deadlock(program, error):
     """Return whether `error` is a deadlock that "Custom reducers" in docs/limits.md allows."""
-    return program.route == "server" and "deadlock" in str(error)
+    return may_deadlock(program) and "deadlock" in str(error)
 
 
 @contextlib.contextmanager

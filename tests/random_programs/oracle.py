@@ -97,7 +97,8 @@ class Oracle:
             assert output.isfinite().all(), f"{path}: NaN or Inf for finite inputs"
             error = find_peak(output - expected[path][0])
             assert error <= bounds[path], f"{path}: off by {error:.3g}, where {bounds[path]:.3g} is allowed"
-            if self.program.has_theme("local scales"):  # no block that holds the large elements reaches that far
+            if self.program.has_theme("local scales") and not self.shares_blocks():
+                # No block that holds the large elements reaches that far.
                 error, peak = find_peak((output - expected[path][0])[64:]), self.program.leaves[path].magnitude
                 bound = self.program.world_size * CODEC_ERRORS[self.program.codec] * peak * SMALL_TAIL
                 assert error <= bound, f"{path}: its first elements set the scale of its last ones"
@@ -130,7 +131,7 @@ class Oracle:
         """Return whether a block of the codec may hold elements of several leaves."""
         if self.program.codec is None:
             return False
-        return self.program.reducer in ("forked", "nested forks")  # they cut a bucket within its blocks
+        return self.program.reducer in ("gathered", "forked", "nested forks")  # undeclared, so they get no padding
 
     def bound_clipped_errors(self, means, bounds):
         """Return the bounds after a clip by the global norm, whose factor the errors of all leaves change."""

@@ -12,7 +12,7 @@ import ptcollect as pc
 from tests.random_programs import simulated
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.laws import check_purity, check_strides, have_same_bits
-from tests.random_programs.options import DIRECT_CALLS, OPTIONS, draw_program, set_up
+from tests.random_programs.options import DIRECT_CALLS, OPTIONS, draw_program, may_deadlock, set_up
 from tests.random_programs.oracle import Oracle, find_peak, read_residuals
 from tests.random_programs.pipelines import build_pipeline
 from tests.support import ranks
@@ -43,6 +43,8 @@ def draw(name):
     program = draw_program(name, REAL_OPTIONS, THEMES)
     if program.route == "server":  # it may deadlock, which real ranks notice only at their timeout
         program.route = "partition"
+    if may_deadlock(program):
+        program.route = None
     return program
 
 
