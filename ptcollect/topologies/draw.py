@@ -67,7 +67,8 @@ def _draw_graph(axes: Any, weights: Tensor) -> None:
     graph = nx.from_numpy_array(weights.T.numpy(), create_using=nx.Graph if both_ways else nx.DiGraph)
     graph.remove_edges_from(list(nx.selfloop_edges(graph)))
     widths = [0.6 + 4 * weight for _, _, weight in graph.edges(data="weight")]
-    look = {"node_size": 3000 / max(len(weights), 10), "node_color": "#333333", "font_color": "white", "font_size": 7}
+    look = {"node_size": 3000 / max(len(weights), 10), "node_color": "#333333", "font_color": "white"}
+    look["font_size"] = 11 if len(weights) <= 10 else 7
     nx.draw_networkx(graph, nx.circular_layout(graph), ax=axes, width=widths, edge_color="C0", **look)
     axes.axis("off")
 
@@ -76,7 +77,8 @@ def _draw_matrix(axes: Any, weights: Tensor) -> None:
     axes.imshow(weights.numpy(), cmap="Blues", vmin=0, vmax=1)
     axes.set(xlabel="from rank", ylabel="to rank")
     if len(weights) <= 10:
+        font_size = 60 / max(len(weights), 6)
         for i, j in weights.nonzero().tolist():
             weight = float(weights[i, j])
             colour = "white" if weight > 0.5 else "black"
-            axes.text(j, i, f"{weight:.2f}".lstrip("0"), ha="center", va="center", fontsize=6, color=colour)
+            axes.text(j, i, f"{weight:.2f}".lstrip("0"), ha="center", va="center", fontsize=font_size, color=colour)
