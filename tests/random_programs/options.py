@@ -19,7 +19,7 @@ EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapp
 CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed", "declared class")
 COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
 CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root", *COPIED_REDUCERS)
-CUSTOM_CODECS = ("custom block", "custom plain", "copied sqrt8", "fixed block", "leaf scale", "no scale")
+CUSTOM_CODECS = ("custom block", "custom plain", "copied sqrt8", "fixed block", "leaf scale", "no scale", "long block")
 SHORT_BLOCK_CODECS = ("sqrt4", "custom block", "fixed block")  # 32 elements
 SMALL_TAIL = 1e-4  # the factor on all but the first elements of a leaf with a "large start"
 MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
@@ -35,6 +35,7 @@ CODEC_ERRORS = {
     "sqrt4": 1 / 7,
     "int4": 1 / 14,
     "custom block": 1 / 50,
+    "long block": 1 / 50,
     "custom plain": 2**-8,
     "copied sqrt8": 1 / 127,
     "fixed block": 1 / 50,

@@ -14,6 +14,7 @@ LEAKY = {"decay": 0.75, "mix": 0.5, "keep": 0.25}
 FEEDBACK_OPTIONS = {"default": {}, "leaky": LEAKY, "bf16": {"store": "bf16"}}
 CUSTOM_CODECS = {
     "custom block": custom_stages.six_bits(),
+    "long block": custom_stages.six_bits(10**6),
     "custom plain": custom_stages.two_bytes(),
     "copied sqrt8": copy_stage("sqrt8")(),
     "fixed block": custom_stages.fixed_six_bits(),

@@ -1,0 +1,75 @@
+"""Padding must not harm a custom stage that is correct without it."""
+
+import sys
+import warnings
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.testing import check_pipeline
+from tests.laws.test_scale_declarations import SETTINGS, assert_near_mean, reduce_leaves, signs_avg
+from tests.laws.test_separate_scales import assert_independent
+from tests.support.combinations import by_pairs
+from tests.support.copied_stages import direct_avg, my_int8
+
+ODD_BLOCKS = (my_int8(1000), my_int8(10**6), my_int8(sys.maxsize // 16), pc.codecs.int8(block=10**6))
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_shard_does_not_pad_for_a_custom_codec_around_an_undeclared_reducer(backend):
+    trees = [{"w": torch.full((1000,), rank + 1.0), "b": torch.full((30,), -rank - 1.0)} for rank in range(4)]
+    pipeline = pc.chain(pc.bucketize(), pc.shard(), pc.compress(my_int8()), signs_avg())
+    result = pc.simulate(pipeline, trees, nodes=2, backend=backend).trees[0]
+    torch.testing.assert_close(result, {"w": torch.full((1000,), 2.5), "b": torch.full((30,), -2.5)}, rtol=0.01, atol=0)
+
+
+@by_pairs(codec=ODD_BLOCKS, setting=SETTINGS)
+def test_a_long_block_of_any_size_separates_leaves_with_little_padding(codec, setting):
+    front, reducer, size, options = SETTINGS[setting]
+    trees = [{f"w{index}": torch.ones(300 + index) for index in range(10)}] * size
+    pipelines = [pc.chain(*front, pc.compress(each), reducer) for each in (codec, "int8")]
+    sent, usual = (pc.simulate(pipeline, trees, **options).bytes[0] for pipeline in pipelines)
+    assert sent <= 1.1 * usual
+    assert_independent(lambda factor: reduce_leaves(codec, setting, factor))
+    assert_near_mean(reduce_leaves(codec, setting, 1024.0), size, 1024.0)
+
+
+@dataclass(frozen=True, repr=False)
+class by_deviation(pc.codecs.BlockCodec):
+    """It loses a block of equal values, such as a scalar that is padded with copies of itself."""
+
+    bits, levels = 8, 127
+    block: int = 100
+
+    def quantised(self, rows):
+        scale = self.rounded(rows.std(1, correction=0) * 8 / 127 + 1e-12)
+        return scale, (rows / scale.unsqueeze(1)).round().clamp(-127, 127)
+
+
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_a_scale_from_the_deviation_keeps_a_leaf_of_one_element(setting):
+    front, reducer, size, options = SETTINGS[setting]
+    leaves = {"weight": torch.arange(512.0).sin(), "bias": torch.ones(1)}
+    trees = [{name: (rank + 1) * leaf for name, leaf in leaves.items()} for rank in range(size)]
+    result = pc.simulate(pc.chain(*front, pc.compress(by_deviation()), reducer), trees, **options).trees[0]
+    assert result["bias"].item() == pytest.approx((size + 1) / 2, rel=0.1)
+
+
+@pc.reducer
+async def clipped_avg(x, comm):
+    return await direct_avg.function(x * (1000 / x.norm()).clamp(max=1), comm)
+
+
+@pc.reducer
+async def plain_avg(x, comm):
+    return await direct_avg.function(x, comm)
+
+
+@pytest.mark.parametrize(("front", "reducer"), [([], clipped_avg()), ([pc.shard()], plain_avg())], ids=repr)
+def test_check_pipeline_does_not_suggest_pointwise_for_a_clip_or_a_padded_shard(front, reducer):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        check_pipeline(pc.chain(pc.bucketize(), *front, pc.compress("int8"), reducer), steps=1, nodes=[0, 0, 1, 1])
+    assert not caught
