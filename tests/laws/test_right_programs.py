@@ -213,6 +213,11 @@ ROWS = [
         ["several leaves share a scale"],
         "This is harmless if the codec is meant for whole buckets",
     ),
+    Row(
+        pipelines.check_an_undeclared_mean_on_similar_leaves,
+        ["gets no padding between leaves"],
+        "This is harmless if the leaves have similar magnitudes",
+    ),
     Row(pipelines.average_over_unequal_nodes, ["expected nodes of equal size", "ptcollect uses gloo"], ranks=4),
     Row(pipelines.keep_the_peers_of_a_custom_reducer, ["changes its peers within a call"], ranks=3),
     Row(pipelines.check_a_reducer_that_reads_packets, ["reads the bytes of a packet"], "This is harmless if it never"),

@@ -11,7 +11,7 @@ from torch.testing import assert_close
 import ptcollect as pc
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.testing import check_pipeline
-from tests.support.copied_stages import e5m2, one_scale
+from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes
 
 
@@ -83,6 +83,16 @@ def check_an_undeclared_cast_in_buckets(rank, n):
 
 def check_a_codec_for_whole_buckets(rank, n):
     pipeline = pc.chain(pc.bucketize(), pc.compress(one_scale()), pc.all_gather_avg())
+    check_pipeline(pipeline, steps=1)
+    _check_mean(pipeline, rank, n, atol=0.03)
+
+
+def check_an_undeclared_mean_on_similar_leaves(rank, n):
+    @pc.reducer
+    async def plain_avg(x, comm):
+        return await direct_avg.function(x, comm)
+
+    pipeline = pc.chain(pc.bucketize(), pc.compress("int8"), plain_avg())
     check_pipeline(pipeline, steps=1)
     _check_mean(pipeline, rank, n, atol=0.03)
 
