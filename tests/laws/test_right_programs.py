@@ -219,7 +219,11 @@ ROWS = [
         "This is harmless if the leaves have similar magnitudes",
     ),
     Row(pipelines.average_over_unequal_nodes, ["expected nodes of equal size", "ptcollect uses gloo"], ranks=4),
-    Row(pipelines.keep_the_peers_of_a_custom_reducer, ["changes its peers within a call"], ranks=3),
+    Row(
+        pipelines.keep_the_peers_of_a_custom_reducer,
+        ["changes its peers within a call", "same_peers makes an all-reduce"],
+        ranks=3,
+    ),
     Row(pipelines.check_a_reducer_that_reads_packets, ["reads the bytes of a packet"], "This is harmless if it never"),
     Row(pipelines.return_a_new_state_from_a_stage, ["modifies its state in place"]),
     Row(

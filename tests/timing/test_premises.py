@@ -137,13 +137,45 @@ def test_a_custom_pipeline_may_all_reduce_during_backward():
         assert run_during_backward(leafwise_mean(), [4] * 3, 2, seed) == [[5.0, 6.0, 7.0]] * 2
 
 
-def test_an_all_reduce_under_the_same_peers_declaration_raises():
-    @pc.reducer(same_peers=True)
-    async def summed(x, comm):
-        return await comm.all_reduce(x / comm.size)
+@pc.reducer(same_peers=True)
+async def summed(x, comm):
+    async def average_half(half):
+        return await comm.all_reduce(half / comm.size)
 
-    with pytest.raises(pc.PipelineError, match=r"summed \(.*test_premises.py.*makes an all-reduce.*remove same_peers"):
-        run_during_backward(summed(), [4, 4], 2)
+    return torch.cat(await comm.fork([average_half(half) for half in x.chunk(2)]))
+
+
+class OrderlyRank(VirtualRank):
+    """Its gradients arrive in the order in which the buckets are launched."""
+
+    def begin_call(self, gradients, backward_order, options, **keywords):
+        super().begin_call(gradients, sorted(backward_order, reverse=True), options, **keywords)
+
+
+class OvertakingRank(VirtualRank):
+    """The gradient of its second bucket arrives only after the third bucket has started."""
+
+    def begin_call(self, gradients, backward_order, options, **keywords):
+        super().begin_call(gradients, ["p2", "p0", "p1"], options, **keywords)
+        super().produce_gradient()
+        super().produce_gradient()
+
+    def produce_gradient(self):
+        if ["p0"] in self.arrivals.taken:
+            super().produce_gradient()
+
+
+def test_an_all_reduce_under_the_same_peers_declaration_only_warns_if_the_buckets_keep_their_order():
+    for seed in range(5):
+        with pytest.warns(RuntimeWarning, match=r"makes an all-reduce.*summed \(.*test_premises.py.*remove same_peers"):
+            means = run_during_backward(summed(), [4] * 3, 2, seed, OrderlyRank)
+        assert means == [[5.0, 6.0, 7.0]] * 2
+
+
+@pytest.mark.filterwarnings("ignore:a stage that declares same_peers makes an all-reduce")
+def test_an_all_reduce_under_the_same_peers_declaration_raises_if_a_bucket_has_overtaken_another():
+    with pytest.raises(pc.PipelineError, match=r"summed \(.*test_premises.py.*has overtaken.*remove same_peers"):
+        run_during_backward(summed(), [4] * 3, 2, make_rank=OvertakingRank)
 
 
 def test_peers_that_change_under_the_same_peers_declaration_warn():
