@@ -36,25 +36,59 @@ def test_a_long_block_of_any_size_separates_leaves_with_little_padding(codec, se
     assert_near_mean(reduce_leaves(codec, setting, 1024.0), size, 1024.0)
 
 
+def replace_zeros(scale, fallback):
+    return torch.where(scale == 0, fallback, scale)
+
+
+SPREADS = {
+    "deviation": lambda rows: rows.std(1, correction=0) * 8 / 127 + 1e-12,
+    "deviation with a floor": lambda rows: (rows.std(1, correction=0) * 8 / 127).clamp(min=1e-4),
+    "deviation or one": lambda rows: replace_zeros(rows.std(1, correction=0) * 8 / 127, 1.0),
+    "deviation or magnitude": lambda rows: replace_zeros(rows.std(1, correction=0) * 8, rows.abs().amax(1)) / 127,
+    "range or one": lambda rows: replace_zeros((rows.amax(1) - rows.amin(1)) / 127, 1.0),
+}
+
+
 @dataclass(frozen=True, repr=False)
-class by_deviation(pc.codecs.BlockCodec):
-    """It loses a block of equal values, such as a scalar that is padded with copies of itself."""
+class by_spread(pc.codecs.BlockCodec):
+    """It loses a block of similar values, such as a tiny leaf that is padded with copies of itself."""
 
     bits, levels = 8, 127
+    spread: str
     block: int = 100
 
     def quantised(self, rows):
-        scale = self.rounded(rows.std(1, correction=0) * 8 / 127 + 1e-12)
-        return scale, (rows / scale.unsqueeze(1)).round().clamp(-127, 127)
+        scale = self.rounded(SPREADS[self.spread](rows))
+        return scale, (rows / scale.clamp(min=1e-37).unsqueeze(1)).round().clamp(-127, 127)
 
 
-@pytest.mark.parametrize("setting", SETTINGS)
-def test_a_scale_from_the_deviation_keeps_a_leaf_of_one_element(setting):
+@by_pairs(spread=SPREADS, setting=SETTINGS, bias=([0.1], [0.1, 0.104]))
+def test_a_scale_from_the_spread_keeps_a_tiny_leaf(spread, setting, bias):
     front, reducer, size, options = SETTINGS[setting]
-    leaves = {"weight": torch.arange(512.0).sin(), "bias": torch.ones(1)}
+    leaves = {"weight": 0.1 * torch.arange(512.0).sin(), "bias": torch.tensor(bias)}
     trees = [{name: (rank + 1) * leaf for name, leaf in leaves.items()} for rank in range(size)]
-    result = pc.simulate(pc.chain(*front, pc.compress(by_deviation()), reducer), trees, **options).trees[0]
-    assert result["bias"].item() == pytest.approx((size + 1) / 2, rel=0.1)
+    result = pc.simulate(pc.chain(*front, pc.compress(by_spread(spread)), reducer), trees, **options).trees[0]
+    torch.testing.assert_close(result["bias"], (size + 1) / 2 * leaves["bias"], rtol=0.1, atol=0)
+
+
+@dataclass(frozen=True, repr=False)
+class undeclared_by_spread(by_spread):
+    scale_shared_by = None
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(backend):
+    trees = [{"w": torch.arange(330.0).add(rank).sin()} for rank in range(3)]
+    codecs = by_spread("deviation"), undeclared_by_spread("deviation")
+    pipelines = [pc.chain(pc.compress(codec), pc.average()) for codec in codecs]
+    result, unpadded = (pc.simulate(pipeline, trees, backend=backend) for pipeline in pipelines)
+    assert torch.equal(result.trees[0]["w"], unpadded.trees[0]["w"])
+    assert result.bytes == unpadded.bytes
+
+
+def test_check_pipeline_says_why_a_scale_from_the_spread_is_shared():
+    with pytest.warns(RuntimeWarning, match="share a scale of by_spread.*loses a block of similar values"):
+        check_pipeline(pc.chain(pc.bucketize(), pc.compress(by_spread("deviation or one")), pc.average()), steps=1)
 
 
 @pc.reducer
