@@ -310,12 +310,12 @@ async def gathered_avg(x, comm):
     return sum(comm.decode(pc.Packet(data, len(x))) for data in packets) / comm.size
 
 
-@pc.reducer(averages="unweighted")
-async def unpadded_avg(x, comm):
+@pc.reducer(transpose="self")
+async def padded_avg(x, comm):
     return await gathered_avg.function(x, comm)
 
 
-@on_ranks(2, case=((pc.ring_reduce(), 2), (unpadded_avg(), 10), (gathered_avg(), 1)))
+@on_ranks(2, case=((pc.ring_reduce(), 2), (gathered_avg(), 10), (padded_avg(), 1)))
 def test_ddp_bucket_is_sent_whole_only_if_parameters_keep_separate_quantization_scales(rank, n, case):
     reducer, messages = case
     ddp = nn.parallel.DistributedDataParallel(Sums())
