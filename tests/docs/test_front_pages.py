@@ -41,7 +41,8 @@ def test_the_first_page_of_the_site_has_the_opening_of_the_readme():
 
 def test_the_readme_explains_every_stage_of_its_programs():
     chains = "\n".join(re.findall(r"pc\.chain\((.*)\)", OPENING + TRAIN))
-    assert set(re.findall(r"pc\.(\w+\(.*?\))", chains)) == set(re.findall(r"^\| `(.*?)` \|", TEXT, re.MULTILINE))
+    stages = {*re.findall(r"pc\.(\w+\(.*?\))", chains), "average()"}  # the reducer of the short name
+    assert stages == set(re.findall(r"^\| `(.*?)` \|", TEXT, re.MULTILINE))
 
 
 def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
@@ -127,10 +128,12 @@ def test_the_code_in_the_overview_diagram_runs(rank: int, n: int):
     assert f"pipeline = {chain}\n" in TRAIN.replace("pc.", "")
     calls = [text for text in texts if "pipeline" in text]
     assert len(calls) == 3
+    model = torch.nn.Linear(2, 1)
     names = {
         "pipeline": pc.parse(chain),
         "grads": torch.ones(2),
-        "trees": [torch.ones(2)] * 4,
+        "model": model,
+        "optimizer": torch.optim.SGD(model.parameters()),
         "ddp": torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1)),
     }
     for call in calls:
