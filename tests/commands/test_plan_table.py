@@ -42,9 +42,10 @@ def test_the_table_fits_in_80_columns_and_its_legend_explains_the_footnote_symbo
             continue
         name = row["name"].replace("stock bf16", "the stock setting")
         line = re.search(rf"^{re.escape(name)} .*", table, re.MULTILINE)[0]
-        assert ("*" in line) == (row["every"] > 1)
+        period = f"* {row['name']} synchronizes every {row['every']} steps."
+        assert ("*" in line) == (period in legend) == (row["every"] > 1)
         assert ("!" in line) == (f"! Warning for {row['name']}:" in legend) == bool(row["warnings"])
-    assert ("*" in table) == ("* Local steps" in legend)
+    assert ("*" in table) == ("* " in legend)
 
 
 def test_the_table_shows_the_expected_title_and_cell_values(run_plan):
