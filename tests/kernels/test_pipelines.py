@@ -82,5 +82,8 @@ def test_all_to_all_avg_calls_the_accumulate_of_a_derived_codec():
             return super().accumulate(*args, **kwargs)
 
     n = 3
-    pc.simulate(pc.chain(pc.compress(Counted(256)), pc.all_to_all_avg()), [torch.ones(4096)] * n)
+    pipeline = pc.chain(pc.compress(Counted(256)), pc.all_to_all_avg())
+    pc.simulate(pipeline, [torch.ones(4096)] * n)  # the first call also tests whether the codec can be padded
+    calls.clear()
+    pc.simulate(pipeline, [torch.ones(4096)] * n)
     assert len(calls) == n * (n - 1)  # on each rank, for the terms before the last
