@@ -25,11 +25,15 @@ async def custom_mean(x, comm):
 
 @dataclass(frozen=True, repr=False)
 class Unchanged(pc.Transform):
-    leafwise = consensus = True
+    consensus = True
 
     async def update(self, inner, tree, state, context):
         out, inner_state = await inner.apply(tree, state["inner"], context)
         return out, {"inner": inner_state}
+
+
+class LeafwiseUnchanged(Unchanged):
+    leafwise = True
 
 
 @pytest.mark.parametrize(("tree_mib", "cap_mib"), [(3, 12), (48, 48), (192, 96), (768, 192), (100_000, 256)])
@@ -77,6 +81,10 @@ def test_built_in_means_get_large_buckets_on_nccl_only(before, after):
 )
 def test_stages_whose_results_or_memory_depend_on_buckets_keep_them(before, after):
     assert count_rounds(*before, PLAIN, *after) == count_rounds(*before, SMALL, *after)
+
+
+def test_a_leafwise_custom_transform_keeps_the_large_buckets():
+    assert count_rounds(PLAIN, LeafwiseUnchanged(), pc.ring_reduce()) == count_rounds(PLAIN, pc.ring_reduce())
 
 
 @pytest.mark.parametrize(("tree_mib", "cap"), [(192, "96MiB"), (768, "128MiB")])
