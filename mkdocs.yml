@@ -5,40 +5,29 @@ nav:
   - Start:
       - Overview: index.md
       - Quickstart: quickstart.md
-      - Existing jobs: jobs.md
       - Concepts: concepts.md
-      - Which pipeline?: choosing.md
-      - Is it helping?: helping.md
+      - Will it help?: planning.md
       - Gallery: gallery.md
   - Integrate:
       - Training: training.md
+      - Existing jobs: jobs.md
       - Frameworks: frameworks.md
-      - Checkpoints: checkpoints.md
       - Meshes and FSDP2: meshes.md
       - Sharded optimizers: sharded.md
-      - Migration: migration.md
+      - Checkpoints: checkpoints.md
+      - GPUs and networks: gpu.md
+      - Migrating from another library: migration.md
   - Send less:
       - Compression: compression.md
       - Recipes: recipes.md
       - Local SGD and DiLoCo: local_sgd.md
-      - Long links: long_links.md
       - Gossip: gossip.md
-  - Use the hardware:
-      - Fused kernels: kernels.md
-      - GPUs and NCCL: gpu.md
-  - Survive failures:
       - Fault tolerance: elastic.md
       - Byzantine-robust aggregation: byzantine.md
-      - Troubleshooting: troubleshooting.md
-  - Predict and measure:
-      - Planning: planning.md
-      - Commands and variables: commands.md
-      - Benchmarks: benchmarks.md
-      - Predictions: predictions.md
   - Research:
-      - Derivatives and virtual ranks: functional.md
       - Custom stages: extending.md
       - Implementing a method: methods.md
+      - Derivatives and virtual ranks: functional.md
   - Look up:
       - API:
           - Overview: api/index.md
@@ -58,6 +47,9 @@ nav:
           - Errors: api/errors.md
       - Short names: names.md
       - Limits: limits.md
+      - Troubleshooting: troubleshooting.md
+      - Benchmarks: benchmarks.md
+      - Predictions: predictions.md
       - Upgrading: upgrading.md
   - Contribute:
       - Design: design.md

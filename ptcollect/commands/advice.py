@@ -1,4 +1,21 @@
-"""The advice that ``plan`` prints below its table, by one rule for CPUs and GPUs; docs/planning.md states it."""
+"""The advice that ``plan`` prints below its table, by one rule for CPUs and GPUs.
+
+A choice costs its step time, multiplied by a factor for the steps that it needs; docs/planning.md lists the factors.
+
+1. List the choices from simple to complex: the stock setting, one node, the pipelines in ``--pipelines``, "sqrt8",
+   "sqrt4", and local steps, which FSDP2 cannot take. For each layout that shards less than the user's, append the stock
+   setting, one node, "sqrt8" and "sqrt4".
+2. Drop the choices that do not fit a GPU.
+3. Among the choices with a factor of 1, take the first that is within 5 % of the fastest.
+4. Go through the others by rising factor. Switch to one if the current choice costs over 5 % more.
+
+A winner that shards less than the user's layout may not fit their GPUs. So the advice also has the best choice that
+shards more than the winner, and repeats this until it reaches that layout. It is separate for training from scratch and
+for fine-tuning if their winners differ, because they use different local steps.
+
+For a job on one machine, one device takes the place of one node. On the CPUs of one machine, "dense" competes too,
+because it uses shared memory.
+"""
 
 from __future__ import annotations
 

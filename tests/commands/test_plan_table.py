@@ -101,6 +101,6 @@ def test_the_output_names_the_device_that_it_assumes(run_plan):
 def test_the_manual_shows_real_output():
     page = (DOCS / "planning.md").read_text(encoding="utf-8")
     examples = re.findall(r"ptcollect plan ([^`]+)```\n\n```text\n([^`]+)```", page)
-    assert len(examples) == page.count("```text") > 0
+    assert len(examples) == page.count("```bash") > 0
     for options, excerpt in examples:
         assert excerpt in invoke(plan, *options.replace("\\", "").split(), columns=80).output

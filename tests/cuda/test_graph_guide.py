@@ -1,4 +1,4 @@
-"""Runs the programs of the guide to CUDA graphs on two nodes of two GPUs."""
+"""Runs the program of the guide to CUDA graphs, and its two examples, on two nodes of two GPUs."""
 
 import os
 
@@ -7,10 +7,14 @@ import pytest
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.support.pages import DOCS, read_blocks
-from tests.support.scripts import output_of, script, start
+from tests.support.scripts import EXAMPLES, output_of, script, start
 
-SETUP, *LOOPS = (block.text for block in read_blocks(DOCS / "gpu.md", "py"))
-PROGRAMS = {name: SETUP + loop for name, loop in zip(("step", "backward", "accumulation"), LOOPS, strict=True)}
+(WHOLE_STEP,) = (block.text for block in read_blocks(DOCS / "gpu.md", "py"))
+PROGRAMS = {
+    "step": WHOLE_STEP,
+    "backward": (EXAMPLES / "cuda_graph_scaler.py").read_text(encoding="utf-8"),
+    "accumulation": (EXAMPLES / "cuda_graph_accumulation.py").read_text(encoding="utf-8"),
+}
 TWO_NODES = "import os; os.environ.update(GROUP_RANK=str(int(os.environ['RANK']) // 2), LOCAL_WORLD_SIZE='2')\n"
 HEAD = "for step in range(32):\n"
 ENDINGS = {

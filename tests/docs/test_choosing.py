@@ -1,4 +1,4 @@
-"""The pipelines that docs/choosing.md recommends were benchmarked, and are described correctly."""
+"""The pipelines that the manual and `plan` recommend were benchmarked, and are described correctly."""
 
 import re
 
@@ -8,11 +8,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
-from benchmarks.cluster.device_counts import count_parameters
-from benchmarks.cluster.predicted_steps import SETTINGS
-from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES
+from benchmarks import RESULTS_DIR
 from benchmarks.convergence import finetune, further_steps, race
-from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH
 from ptcollect.commands.advice import FOR_MUON
 from ptcollect.commands.plan import DEFAULT
@@ -22,24 +19,25 @@ from tests.support.pages import DOCS
 from tests.support.platforms import needs_torch
 from tests.support.ranks import on_ranks
 
-PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
-SCRATCH, TUNING = "### Slower links: training from scratch", "### Slower links: fine-tuning"
+PAGE = (DOCS / "planning.md").read_text(encoding="utf-8")
+RANGES = (RESULTS_DIR / "planning.md").read_text(encoding="utf-8")
+MOST_JOBS, SCRATCH, TUNING, END = "For most jobs:", "for training from scratch:", "for fine-tuning:", "If your ratio is"
 
 
-def read_recommended(start, end):
-    texts = re.findall(r"^\|[^|]+\| `['\"]([^`]+)['\"]`", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
+def read_recommended(start, end, page=RANGES):
+    texts = re.findall(r"^\|[^|]+\| `['\"]([^`]+)['\"]`", page[page.index(start) : page.index(end)], re.MULTILINE)
     assert texts
     return {pc.parse(text) for text in texts}
 
 
 def test_generally_recommended_pipelines_are_plan_defaults_and_need_no_extra_training_steps():
-    for pipeline in read_recommended("### Most jobs", SCRATCH) - {pc.parse("sqrt4")}:
+    for pipeline in read_recommended(MOST_JOBS, SCRATCH) - {pc.parse("sqrt4")}:
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
 
 
 def test_recommended_pipelines_that_need_extra_steps_were_benchmarked():
-    assert read_recommended("### Most jobs", SCRATCH) <= set(map(pc.parse, ["dense", *further_steps.PIPELINES]))
+    assert read_recommended(MOST_JOBS, SCRATCH) <= set(map(pc.parse, ["dense", *further_steps.PIPELINES]))
 
 
 def test_pipelines_recommended_for_training_from_scratch_were_benchmarked():
@@ -50,8 +48,13 @@ def test_pipelines_recommended_for_training_from_scratch_were_benchmarked():
 
 def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
-    recommended = read_recommended(TUNING, "### When one node")
+    recommended = read_recommended(TUNING, END)
     assert recommended <= {pc.parse(text) for text in texts if text}
+
+
+def test_the_manual_lists_the_local_steps_that_plan_advises():
+    advised = read_recommended(SCRATCH, END) - {pc.parse("sqrt4")}
+    assert read_recommended("| Text to paste |", "### How the advice is chosen", PAGE) == advised
 
 
 def test_the_chain_for_muon_was_benchmarked():
@@ -92,39 +95,10 @@ def short_table(monkeypatch):
     monkeypatch.setattr("ptcollect.commands.plan._list_default_names", lambda *_: ("dense",))
 
 
-def read_gpu_advice():
-    """Parse the GPU table of docs/choosing.md into ``{"<job>, <gpu>": recommendation}``.
-
-    The keys match the titles of the settings in the `predicted_steps` benchmark.
-    """
-    header, _, *rows = re.search(r"^\| GPUs .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
-    jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
-    for row in rows:
-        gpu, _, *cells = (re.sub('[`"]', "", cell).strip() for cell in row.split("|")[1:-1])
-        advice |= {f"{job}, {gpu}": cell for job, cell in zip(jobs, cells, strict=True) if cell != "not simulated"}
-    return advice
-
-
-@pytest.mark.parametrize(("title", "advice"), read_gpu_advice().items())
-@pytest.mark.usefixtures("short_table")
-def test_gpu_recommendations_match_the_plan_command(title, advice):
-    (setting,) = (setting for setting in SETTINGS if setting.title == title)
-    (row,) = (row for row in read_results("predicted_steps")["steps"]["rows"] if row["title"] == title)
-    case, machine = setting.case, MACHINES[setting.machine]
-    options = (
-        f"--backend nccl --wrapper {case.wrapper} --params {count_parameters(case.model)} "
-        f"--world {case.nodes * case.node_size} --ranks-per-node {case.node_size} --compute {row['seconds']['alone']}s "
-        f"--bandwidth {machine.uplink} --latency {machine.hop} --memory-bandwidth {machine.memory} "
-        f"--inside-bandwidth {machine.within} --inside-latency {COLLECTIVE_SECONDS}"
-    )
-    name, _, _ = read_choices(read_advice(options))[0]
-    assert name == advice
-
-
 def list_ratios():
     """Yield a ratio near each end of each row, with the row's pipeline and whether it is for fine-tuning."""
-    for row in re.finditer(r"^\| (?:Below|([\d.]+) to) ([\d.]+) \| `.([^`]+).`", PAGE, re.MULTILINE):
-        is_tuning = row.start() > PAGE.index(TUNING)
+    for row in re.finditer(r"^\| (?:Below|([\d.]+) to) ([\d.]+) \| `.([^`]+).`", RANGES, re.MULTILINE):
+        is_tuning = row.start() > RANGES.index(TUNING)
         for ratio in (1.15 * float(row[1] or 0.01), float(row[2]) / 1.15):
             yield pytest.param(8, ratio, row[3], is_tuning, id=f"{ratio:.3g}-{is_tuning}")
 

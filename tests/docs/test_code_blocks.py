@@ -72,7 +72,7 @@ RUN_ELSEWHERE = {
     "elastic.md": ("elastic/test_guide.py", 4),
     "jobs.md": ("docs/test_jobs.py", 3),
     "sharded.md": ("examples/test_sharded_optimizer.py", 1),
-    "gpu.md": ("cuda/test_graph_guide.py", 4),
+    "gpu.md": ("cuda/test_graph_guide.py", 1),
     "meshes.md": ("lora/test_lora.py", 1),
 }
 """The test that runs a page's `py` blocks, and how many it runs."""

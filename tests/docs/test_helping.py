@@ -1,4 +1,4 @@
-"""The example and the recipe of docs/helping.md, as the page gives them."""
+"""The program of docs/planning.md that reads the metrics, and examples/count_zeroed.py."""
 
 import io
 import re
@@ -13,9 +13,9 @@ import ptcollect as pc
 from tests.support.pages import DOCS, read_blocks
 from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
-from tests.support.scripts import run
+from tests.support.scripts import EXAMPLES, run
 
-PAGE = DOCS / "helping.md"
+PAGE = DOCS / "planning.md"
 
 
 def test_the_example_prints_the_traffic_of_one_node(tmp_path, monkeypatch):
@@ -30,8 +30,8 @@ def test_the_example_prints_the_traffic_of_one_node(tmp_path, monkeypatch):
 
 
 def load_recipe():
-    names = {"torch": torch, "pc": pc, "__name__": "recipe"}
-    exec(read_blocks(PAGE, "python")[1].text, names)
+    names = {"__name__": "recipe"}
+    exec((EXAMPLES / "count_zeroed.py").read_text(encoding="utf-8"), names)
     return names
 
 

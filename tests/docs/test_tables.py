@@ -39,7 +39,8 @@ def test_documented_errors_of_the_reducers_match_a_simulation():
 
 def test_the_listed_environment_variables_are_those_of_the_package():
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ptcollect").rglob("*.py"))
-    listed = re.findall(r"^\| `(PTCOLLECT_\w+)`", (DOCS / "commands.md").read_text(encoding="utf-8"), re.MULTILINE)
+    page = (DOCS / "troubleshooting.md").read_text(encoding="utf-8")
+    listed = re.findall(r"^\| `(PTCOLLECT_\w+)`", page, re.MULTILINE)
     assert set(listed) == set(re.findall(r'"(PTCOLLECT_\w+)"', source))
 
 

@@ -18,9 +18,10 @@ def list_releases(text):
 
 
 def test_the_limits_page_names_the_releases_that_doctor_knows():
-    rows = re.findall(r"^\| (2\.[^|]*)\|([^|]*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE)
-    assert list_releases("".join(names for names, tests in rows if "whole suite" in tests)) == set(TESTED)
-    assert list_releases("".join(names for names, _ in rows)) == {*TESTED, *PARTLY_TESTED}
+    page = (DOCS / "limits.md").read_text(encoding="utf-8")
+    ((whole, parts),) = re.findall(r"The whole test suite has run on torch (.*), and parts of it on (.*)\.", page)
+    assert list_releases(whole) == set(TESTED)
+    assert list_releases(parts) - set(TESTED) == set(PARTLY_TESTED)
     assert f"torch=={PARTLY_TESTED[0]}.0" in (ROOT / "requirements-oldest.txt").read_text(encoding="utf-8")
 
 
