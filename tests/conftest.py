@@ -25,7 +25,7 @@ import torch
 
 from ptcollect.interpreters.runtime.process_groups import used_group
 from tests.cuda.standins import library
-from tests.support import quick, ranks, releases, scheduling, slow_cases
+from tests.support import quick, ranks, records, releases, scheduling, slow_cases
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
@@ -33,7 +33,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     for flag, selection in (("--quick", quick.CASES), ("--oldest", quick.OLDEST)):
         text = "run only a selection of tests/support/quick.py"
         parser.addoption(flag, dest="selection", action="store_const", const=selection, help=text)
-    parser.addoption("--ci", action="store_true", help="leave out the cases that tests/support/slow_cases.json thins")
+    parser.addoption("--ci", action="store_true", help="leave out the cases that tests/support/slow_cases.json lists")
+    parser.addoption("--record", type=Path, metavar="FILE", help="append each test's seconds and outcome to FILE")
+    parser.addoption("--passed-in", type=Path, metavar="FILE", help="leave out what has passed in this --record")
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
@@ -74,6 +76,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Confi
         items[:] = quick.select_tests(items, selection)
     elif config.getoption("ci") and not names_a_case:
         items[:] = slow_cases.thin_cases(items, slow_cases.SECTIONS["stand-ins" if library.IS_ACTIVE else "cpu"])
+    if record := config.getoption("passed_in"):
+        repeated = records.find_repeated(items, record)
+        items[:] = [item for item in items if item not in repeated]
     if dropped := collected.difference(items):
         config.hook.pytest_deselected(items=list(dropped))
     items.sort(key=scheduling.find_priority)
@@ -90,12 +95,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     ranks.prepare()
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
-    if names := slow_cases.list_outdated_entries(reports):
-        terminalreporter.section("functions whose cases differ from tests/support/slow_cases.json")
-        terminalreporter.write_line("\n".join(names))
-        terminalreporter.write_line("All their cases ran. If you have changed the cases, update the entries.")
+    if stale := slow_cases.list_stale_ids(reports):
+        terminalreporter.section("ids that no test has; delete them from tests/support/slow_cases.json")
+        terminalreporter.write_line("\n".join(stale))
+    is_worker = hasattr(config, "workerinput")  # xdist's main process gets the reports of all workers
+    if config.getoption("record") and not is_worker:
+        records.append_reports(config.getoption("record"), reports)
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

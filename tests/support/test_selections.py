@@ -8,13 +8,13 @@ import pytest
 
 from tests import conftest
 from tests.foundation.state.fixtures import write_runs
-from tests.support import quick, slow_cases
+from tests.support import quick, records, slow_cases
 from tests.support.combinations import cover_pairs
 from tests.support.pages import DOCS, ROOT
 
 
 def test_every_entry_of_the_selections_exists():
-    for entry in itertools.chain(quick.CASES, quick.OLDEST, slow_cases.CALL_BOUNDS, *slow_cases.SECTIONS.values()):
+    for entry in itertools.chain(quick.CASES, quick.OLDEST, slow_cases.NEVER_THINNED, *slow_cases.SECTIONS.values()):
         name, _, function = entry.partition("::")
         path = ROOT / "tests" / name
         assert path.exists(), entry
@@ -37,15 +37,12 @@ def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
     assert {run.partition("/")[0] for run in sample} == {run.partition("/")[0] for run in runs}
 
 
-def test_ci_keeps_a_case_of_every_function_and_all_cases_of_stored_formats():
+def test_ci_runs_all_cases_of_stored_formats_pages_and_bounds_on_calls():
     for entries in slow_cases.SECTIONS.values():
-        assert [name for name, entry in entries.items() if not entry["run"]] == []
         assert [name for name in entries if name.startswith(slow_cases.NEVER_THINNED)] == []
 
 
-def test_ci_runs_every_bound_on_calls():
-    for entries in slow_cases.SECTIONS.values():
-        assert [name for name in entries if name.startswith(slow_cases.CALL_BOUNDS)] == []
+SLOW = "support/test_selections.py::test_slow"
 
 
 @pytest.fixture
@@ -56,17 +53,55 @@ def collected(request):
 
 
 @pytest.mark.parametrize(
-    ("recorded", "run", "expected"),
-    [("cba", "ca", "ac"), ("ab", "a", "abc"), ("abz", "a", "abc"), ("abc", "az", "abc")],
-    ids=["current", "case added", "case replaced", "unknown id"],
+    ("entry", "expected", "stale"),
+    [(["b"], "ac", ""), (["c", "z", "a"], "b", "z"), ("all", "", "")],
+    ids=["current", "case removed", "whole function"],
 )
-def test_ci_thins_a_function_only_while_its_entry_is_current(collected, recorded, run, expected):
-    function = "support/test_selections.py::test_slow"
-    entry = {"run": list(run), "digest": slow_cases.compute_digest(f"test_slow[{case}]" for case in recorded)}
-    selected = slow_cases.thin_cases(collected, {function: entry})
+def test_ci_leaves_out_only_the_listed_cases_and_reports_stale_ids(collected, entry, expected, stale):
+    selected = slow_cases.thin_cases(collected, {SLOW: entry})
     assert [item.name for item in selected] == [*(f"test_slow[{case}]" for case in expected), "test_new"]
-    outdated = [name.split()[0] for name in slow_cases.list_outdated_entries(selected)]
-    assert outdated == ([f"tests/{function}"] if expected == "abc" else [])
+    assert slow_cases.list_stale_ids(selected) == [f"tests/{SLOW}[{case}]" for case in stale]
+    assert not any(slow_cases.REJECTION in item.stash for item in selected)
+
+
+def test_ci_fails_an_entry_that_lists_every_case(collected):
+    first, _ = slow_cases.thin_cases(collected, {SLOW: ["a", "b", "c"]})
+    with pytest.raises(pytest.fail.Exception, match="lists every case"):
+        conftest.pytest_runtest_setup(first)
+
+
+def record_outcomes(path, outcomes):
+    """Record tests, given the outcomes of the setup, the call and the teardown of each item."""
+    reports = [
+        pytest.TestReport(item.nodeid, item.location, {}, outcome, None, phase, duration=0.5)
+        for item, phases in outcomes.items()
+        for phase, outcome in zip(("setup", "call", "teardown"), phases.split(), strict=False)
+    ]
+    records.append_reports(path, reports)
+
+
+def test_a_case_is_not_repeated_only_if_all_its_phases_have_passed(collected, tmp_path):
+    path = tmp_path / "quick.tsv"
+    assert records.find_repeated(collected, path) == set()
+    outcomes = ["passed passed passed", "passed skipped passed", "passed passed failed", "passed"]
+    record_outcomes(path, dict(zip(collected, outcomes, strict=True)))
+    assert records.find_repeated(collected, path) == {collected[0]}
+    assert path.read_text(encoding="utf-8").startswith(f"1.50\tpassed\ttests/{SLOW}[a]\n")
+
+
+def test_the_cases_that_depend_most_on_torchs_release_are_repeated(collected, tmp_path, monkeypatch):
+    # The frameworks' test runs only some of its checks in `make test`, under the same id.
+    assert quick.count_cases("integrations/test_frameworks.py", quick.OLDEST)
+    monkeypatch.setattr(quick, "OLDEST", {SLOW: quick.ALL})
+    record_outcomes(tmp_path / "quick.tsv", dict.fromkeys(collected, "passed passed passed"))
+    assert records.find_repeated(collected, tmp_path / "quick.tsv") == {collected[-1]}
+
+
+@pytest.mark.parametrize("entry", [["z"], ["a", "b", "c"]], ids=["stale id", "rejected"])
+def test_a_case_that_reports_a_fault_of_its_entry_is_repeated(collected, tmp_path, entry):
+    record_outcomes(tmp_path / "quick.tsv", dict.fromkeys(collected, "passed passed passed"))
+    first, *others = slow_cases.thin_cases(collected, {SLOW: entry})
+    assert records.find_repeated([first, *others], tmp_path / "quick.tsv") == set(others)
 
 
 SIZED_TESTS = """
@@ -94,13 +129,7 @@ def test_ci_fails_an_entry_that_keeps_only_world_size_1(request, tmp_path):
     path = tmp_path / "sized_tests.py"
     path.write_text(SIZED_TESTS, encoding="utf-8")
     items = pytest.Module.from_parent(request.session, path=path, nodeid=path.name).collect()
-    entries = {
-        name: {
-            "run": [case.callspec.id for case in cases[:-1]],
-            "digest": slow_cases.compute_digest(case.nodeid for case in cases),
-        }
-        for name, cases in quick.group_by_function(items).items()
-    }
+    entries = {name: [cases[-1].callspec.id] for name, cases in quick.group_by_function(items).items()}
     rejected = [item for item in slow_cases.thin_cases(items, entries) if slow_cases.REJECTION in item.stash]
     assert [item.name for item in rejected] == ["test_rejected[a-1]", "test_rejected_on_ranks[1]"]
     with pytest.raises(pytest.fail.Exception, match=r"only world size 1.*test_rejected\[b-3\]"):
