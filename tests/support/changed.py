@@ -68,7 +68,8 @@ def read_references():
 
 def find_users(name):
     """Return the Python files under tests/ that import the file `name`, or that have its name in a string."""
-    names = {name, Path(name).name}
+    is_plain_word = Path(name).name.islower() and not Path(name).suffix  # such as .ci/run
+    names = {name} if is_plain_word else {name, Path(name).name}
     if name.endswith(".py"):
         names.add(name.removesuffix(".py").removesuffix("/__init__").removeprefix("examples/").replace("/", "."))
     if ROOT / name in PAGES:

@@ -54,7 +54,8 @@ def test_make_test_all_runs_every_step_after_a_failure_and_lists_the_failed_one(
 def ci_run():
     if not (ROOT / ".ci").exists():
         pytest.skip("a source distribution has no .ci/run")
-    return shutil.copytree(ROOT / ".ci", Path.cwd() / ".ci") / "run"
+    Path(".ci").mkdir()
+    return shutil.copy(ROOT / ".ci/run", ".ci")
 
 
 def test_ci_prints_the_slowest_tests_and_the_time_of_each_part_after_a_failure(ci_run):
