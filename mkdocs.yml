@@ -48,8 +48,7 @@ nav:
       - Short names: names.md
       - Limits: limits.md
       - Troubleshooting: troubleshooting.md
-      - Benchmarks: benchmarks.md
-      - Predictions: predictions.md
+      - Benchmarks and predictions: benchmarks.md
       - Upgrading: upgrading.md
   - Contribute:
       - Design: design.md
@@ -80,6 +79,7 @@ theme:
 exclude_docs: |
   *.py
   ruff.toml
+hooks: [docs/readme.py]  # generates the first page from the README
 extra_css: [site.css]
 extra:
   homepage: index.html  # the logo's link; from disk, the default opens a directory listing

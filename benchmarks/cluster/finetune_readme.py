@@ -1,7 +1,8 @@
 """Fine-tune distilgpt2 with the README's three examples on 2 x 2 gloo ranks, and compare with torch's bf16 hook.
 
-The pipeline, the lines that call it, the DDP wrapper, the hook and the custom stage are read from README.md. torch's
-hook and ``attach("sqrt8")`` use the same DDP wrapper. AdamW trains all but the first transformer block.
+The lines that call the pipeline, the DDP wrapper, the hook and the custom stage are read from README.md. The pipeline
+is the README's chain with ``shard()`` and the all-to-all. torch's hook and ``attach("sqrt8")`` use the same DDP
+wrapper. AdamW trains all but the first transformer block.
 
 A node is a network namespace, so this needs root. The bytes are the kernel's count at each node's interface. Times and
 bytes leave out the first two steps. The exit code is 1 if the ranks of a run end with different parameters.
@@ -53,11 +54,11 @@ class Program(NamedTuple):
 
 def read_programs() -> dict[str, Program]:
     """Extract the code examples from README.md, and return a `Program` for each key of `TITLES`."""
-    setup, _, hook_loop, loop, stage = re.findall(
-        r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL
-    )
+    readme = (ROOT / "README.md").read_text("utf-8")
+    _, _, hook_loop, loop, stage = re.findall(r"```py\n(.*?)```", readme, re.DOTALL)
     hook, _, _ = hook_loop.partition("for step in")
-    (pipeline,) = re.findall(r"^pipeline = .*\n", setup, re.MULTILINE)
+    (chain,) = re.findall(r"`(chain\(.*shard\(\).*?)`", readme)
+    pipeline = f"pipeline = pc.parse({chain!r})\n"
     (call,) = map(textwrap.dedent, re.findall(r"backward\(\)\n(.*?) *optimizer\.step", loop, re.DOTALL))
     (ddp,) = re.findall(r"^model = .*\n", hook, re.MULTILINE)
     return {

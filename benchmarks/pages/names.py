@@ -6,7 +6,7 @@ from benchmarks.harness.hooks import RIVALS
 from benchmarks.sync.link_speed import ONE_RANK
 
 HEADLINE_CONTENDERS = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp", ONE_RANK)
-"""The contenders in the README's table and chart."""
+"""The contenders in the manual's chart."""
 LINK_TITLES = {
     "loopback": "One host",
     "2500mbit": "2.5 Gbit/s",

@@ -18,7 +18,6 @@ DOCS = ROOT / "docs"
 PAGES_WITH_TABLES = (
     ROOT / "README.md",
     DOCS / "benchmarks.md",
-    DOCS / "predictions.md",
     DOCS / "compression.md",
     DOCS / "design.md",
     *sorted(RESULTS_DIR.glob("*.md")),

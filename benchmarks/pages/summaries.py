@@ -21,7 +21,7 @@ from benchmarks.cluster.predicted_steps import format_plans, format_ratios, form
 from benchmarks.convergence import finetune_sharded, further_steps, update_error
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
-from benchmarks.pages.names import FROM_SCRATCH, HEADLINE_CONTENDERS, LINK_TITLES, name_contender
+from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
 from benchmarks.pages.tables import format_table
@@ -61,6 +61,16 @@ def format_direct_call() -> str:
     result = read_results("direct_call")["calls"]
     source = f"Measured on {result['machine']['cpu']}, with MPICH {result['mpich']}."
     return f"{direct_call.format_calls(result['seconds'])}\n\n{source}"
+
+
+def format_direct_call_summary() -> str:
+    """Return the median time of each pipeline, and of the fastest configuration of each peer."""
+    result, names, rows = read_results("direct_call")["calls"], ("dense", "sqrt8", "MPICH", "gloo"), []
+    for size, samples in result["seconds"].items():
+        fastest = (min(median(each) for key, each in samples.items() if key.startswith(name)) for name in names)
+        rows.append([size, *map(direct_call.format_milliseconds, fastest)])
+    table = format_table(["Milliseconds per call", '`"dense"`', '`"sqrt8"`', "MPICH", "gloo"], rows)
+    return f"{table}\n\nMedians on {result['machine']['cpu']}, with MPICH {result['mpich']}."
 
 
 def format_race() -> str:
@@ -150,16 +160,12 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """Return the README's table: the step times of the main contenders, with their loss and memory."""
-    hooks, rows = HEADLINE_CONTENDERS, []
-    for link, title in (("500mbit", "at 500 Mbit/s"), ("200mbit", "at 200 Mbit/s"), ("loopback", "on one host")):
-        samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
-        cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
-        rows.append([f"Seconds per step {title}", *cells])
-    runs = [read_results("finetune")[f"{hook}, loopback"] for hook in hooks if hook != ONE_RANK]
-    rows.append(["Held-out loss after 20 steps", *(f"{run['loss']:.4f}" for run in runs), "not measured"])
-    rows.append(["Peak GB per rank on one host", *(f"{run['peak_bytes'] / 1e9:.1f}" for run in runs), "not measured"])
-    return format_table(["Measure", *map(name_contender, hooks)], rows)
+    """Return the README's table: the median step times of the recommended pipeline and of its alternatives."""
+    hooks, rows = ("sqrt8", "stock_bf16", "ddp", ONE_RANK), []
+    for link, title in (("500mbit", "At 500 Mbit/s"), ("200mbit", "At 200 Mbit/s"), ("loopback", "On one host")):
+        seconds = read_results("link_speed")[link]["seconds"]
+        rows.append([title, *(f"{median(seconds[hook]):.1f}" for hook in hooks)])
+    return format_table(["Seconds per step", *map(name_contender, hooks)], rows)
 
 
 def format_sources(sources: tuple[Source, ...]) -> str:
@@ -175,6 +181,7 @@ SUMMARIES = {
     "headlines": format_headlines,
     "link_speed": format_link_speed,
     "direct_call": format_direct_call,
+    "direct_call_summary": format_direct_call_summary,
     "race": format_race,
     "sites": format_sites,
     "clusters": format_clusters,

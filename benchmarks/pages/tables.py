@@ -54,7 +54,8 @@ def format_shapes() -> str:
         for entry, title in (("ddp", "DDP"), ("bare", "Plain module"))
         for name in ("dense", "sqrt8", "int8")
     }
-    rows = ([title, *(find_ratio(name, f"{entry}/ddp") for entry in entries)] for name, title in SHAPES.items())
+    shapes = {name: title for name, title in SHAPES.items() if name != "tiny"}  # see `format_tiny_cost`
+    rows = ([title, *(find_ratio(name, f"{entry}/ddp") for entry in entries)] for name, title in shapes.items())
     return format_table(["Model", *entries.values()], rows)
 
 

@@ -66,8 +66,7 @@ def test_python_blocks_run_and_print_the_documented_output(
 
 RUN_ELSEWHERE = {
     "README.md": ("docs/test_front_pages.py", 5),
-    "index.md": ("docs/test_front_pages.py", 5),
-    "quickstart.md": ("docs/test_quickstart.py", 2),
+    "quickstart.md": ("docs/test_quickstart.py", 1),
     "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
     "jobs.md": ("docs/test_jobs.py", 3),

@@ -1,6 +1,7 @@
-"""Tests the README's programs, the package's long description, and the opening and diagram of docs/index.md."""
+"""Tests the README's programs, its diagram, and its copies on the site and in the package's description."""
 
 import re
+import runpy
 import shutil
 from email import message_from_string
 
@@ -21,7 +22,7 @@ SETUP, ATTACH, HOOK, CALL, STAGE = (block.text for block in read_blocks(README, 
 TRAIN = SETUP + CALL
 EDITED = {
     "loop": TRAIN,
-    "ring": TRAIN.replace("all_to_all_avg", "ring_reduce"),
+    "ring": TRAIN.replace('pc.compress("sqrt8"), pc.average()', 'pc.shard(), pc.compress("sqrt8"), pc.ring_reduce()'),
     "hook": SETUP + HOOK,
     "stage": SETUP + STAGE + CALL,
     "overlap": SETUP + ATTACH,
@@ -31,18 +32,22 @@ EDITED = {
 }
 
 
-def test_the_first_page_of_the_site_has_the_opening_of_the_readme():
-    opening, heading, _ = TEXT.partition("## Is it faster?")
-    assert heading
-    page = (DOCS / "index.md").read_text(encoding="utf-8")
-    unwrapped = re.sub(r"\(\n +(.*)\n\)", r"(\1)", page)  # the site's code blocks are narrower
-    assert unwrapped.startswith(opening.replace("](docs/", "]("))
+def test_the_first_page_of_the_site_is_the_readme_with_links_that_work_there():
+    page = runpy.run_path(str(DOCS / "readme.py"))["convert_readme"](TEXT)
+    assert re.findall(r"\]\((.*?)\)", page) == re.findall(r"\]\(docs/(.*?)\)", TEXT)
+    assert "Changelog (`CHANGELOG.md`)" in page
+    assert all(block.text in page for block in read_blocks(README, "python", "py", "sh", "output"))
 
 
 def test_the_readme_explains_every_stage_of_its_programs():
     chains = "\n".join(re.findall(r"pc\.chain\((.*)\)", OPENING + TRAIN))
-    stages = {*re.findall(r"pc\.(\w+\(.*?\))", chains), "average()"}  # the reducer of the short name
+    stages = {*re.findall(r"pc\.(\w+\(.*?\))", chains), "all_to_all_avg()", "ring_reduce()"}
     assert stages == set(re.findall(r"^\| `(.*?)` \|", TEXT, re.MULTILINE))
+
+
+def test_the_line_for_the_trainer_is_that_of_the_guide():
+    call, imports = re.search(r"`(trainer\..*?)`, after `(.*?)`", TEXT).groups()
+    assert f"{imports}\n\n{call}" in (DOCS / "frameworks.md").read_text(encoding="utf-8").replace("(sync)", '("sqrt8")')
 
 
 def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
@@ -83,7 +88,7 @@ def test_the_loop_with_accumulation_sends_once_per_step(rank: int, n: int):
     assert sent[0] == sent[1] > 0
 
 
-def test_the_warnings_below_the_table_of_stages_hold():
+def test_the_rules_on_the_order_of_the_stages_hold():
     generator = torch.Generator().manual_seed(0)
     grads = [torch.randn(4096, generator=generator) for _ in range(4)]
     bucketize, shard, compress, reducer = pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg()

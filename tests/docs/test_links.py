@@ -12,7 +12,8 @@ from tests.support.pages import DOCS, PAGES, ROOT
 
 def test_every_page_is_in_the_navigation():
     listed = re.findall(r"[\w/]+\.md$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), flags=re.MULTILINE)
-    assert sorted(DOCS / name for name in listed) == sorted(DOCS.rglob("*.md"))
+    assert sorted(DOCS / name for name in listed) == sorted([DOCS / "index.md", *DOCS.rglob("*.md")])
+    assert not (DOCS / "index.md").exists(), "docs/readme.py generates it from the README"
 
 
 def test_the_navigation_has_the_groups_and_order_of_the_readme():
@@ -119,7 +120,7 @@ WIDTH = 84
 
 def test_code_lines_fit_the_page_width():
     shown = {}
-    for page in DOCS.rglob("*.md"):
+    for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
         shown[page] = re.findall(
             r"^ *```\w*\n(.*?)^ *```$", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL
         )

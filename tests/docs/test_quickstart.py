@@ -1,19 +1,20 @@
-"""The quickstart's programs print what the page shows, also in the variants that the docs describe."""
+"""The quickstart's program prints what the page shows, also in the variants that the docs describe."""
 
 import re
 import shlex
 
 import pytest
 
-from tests.docs.edits import add_before_loop, replace_call
-from tests.docs.test_front_pages import HOOK, STAGE
+from tests.docs.edits import add_before_loop, replace_call, use_direct_call
+from tests.docs.test_front_pages import CALL, HOOK, SETUP, STAGE
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
 from tests.support.platforms import LOOPBACK
 from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
-ATTACH, TRAIN = (block.text for block in read_blocks(PAGE, "py"))
+(ATTACH,) = (block.text for block in read_blocks(PAGE, "py"))
+TRAIN = use_direct_call(ATTACH, SETUP, CALL)
 COMMAND, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
 INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", (DOCS / "concepts.md").read_text(encoding="utf-8"))
 WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")

@@ -38,7 +38,7 @@ def format_gain(ratios: list[float]) -> str:
 def describe_slow_link() -> str:
     (ours,) = read_cells(BENCHMARKS, "link_speed", '`"sqrt8"`', "500 Mbit/s")
     (stock,) = read_cells(BENCHMARKS, "link_speed", "torch's bf16 hook", "500 Mbit/s")
-    return f"is {format_gain([ours / stock])} shorter than with torch's bf16 hook"
+    return f'takes {ours:.1f} s with `"sqrt8"`, against {stock:.1f} s with torch\'s bf16 hook'
 
 
 def describe_tiny_model() -> str:
@@ -49,22 +49,22 @@ def describe_tiny_model() -> str:
     return f"adds {min(costs):.1f} to {max(costs):.1f} ms to a {link}, which takes {stock:.1f} ms with plain DDP"
 
 
-def describe_ring_error() -> str:
-    page = (DOCS / "compression.md").read_text(encoding="utf-8")
-    ((ring, all_to_all),) = re.findall(r'`"sqrt4"` \| 32 \| (\d+ %) \| (\d+ %)', page)
-    return f"is {ring}, against {all_to_all} with"
+def describe_loss() -> str:
+    (ours,) = read_cells(BENCHMARKS, "finetune", '`"sqrt8"`', "Held-out loss")
+    assert [ours] == read_cells(BENCHMARKS, "finetune", "plain DDP", "Held-out loss")
+    return f"the same held-out loss as plain DDP, {ours}"
 
 
 def format_predicted_gain(row: str) -> str:
-    return format_gain(read_cells(DOCS / "predictions.md", "predicted_ratios", row, '`"sqrt8"`'))
+    return format_gain(read_cells(BENCHMARKS, "predicted_ratios", row, '`"sqrt8"`'))
 
 
 def describe_a100s() -> str:
-    return f"A100s at 25 Gbit/s, with `attach` | {format_predicted_gain('Llama 1B, DDP, A100, 25 Gbit/s')} shorter"
+    return f"A100s at 25 Gbit/s | {format_predicted_gain('Llama 1B, DDP, A100, 25 Gbit/s')} shorter"
 
 
 def describe_4090s() -> str:
-    return f"4090s at 25 Gbit/s, with `attach` | {format_predicted_gain('Llama 1B, DDP, 4090')} shorter"
+    return f"4090s at 25 Gbit/s | {format_predicted_gain('Llama 1B, DDP, 4090')} shorter"
 
 
 def describe_small_model() -> str:
@@ -89,18 +89,31 @@ def describe_missing_shard() -> str:
 
 
 def describe_direct_call() -> str:
-    return f"is usually predicted to be {'slower' if median(read_chain_steps('Loop')) > 1 else 'faster'} than"
+    return f"so it is predicted to be {'slower' if median(read_chain_steps('Loop')) > 1 else 'faster'} than"
 
 
-SLOWDOWNS = (describe_small_model, describe_worst_case, describe_missing_shard)
+def describe_worst_case_of_attach() -> str:
+    column = '`"sqrt8"`'
+    worst = max(read_cells(BENCHMARKS, "predicted_ratios", "GPT-2, DDP, H100", column))
+    assert worst == max(read_cells(BENCHMARKS, "predicted_ratios", ".*", column))
+    assert worst >= max(read_cells(PREDICTIONS, "readme_chain_small", ".*", '`attach("sqrt8")`'))
+    return f"up to {worst:g} times as long"
+
+
+SLOWDOWNS = (
+    describe_small_model,
+    describe_worst_case_of_attach,
+    describe_worst_case,
+    describe_missing_shard,
+    describe_direct_call,
+)
 CLAIMS = (
     describe_slow_link,
     describe_tiny_model,
-    describe_ring_error,
+    describe_loss,
     describe_a100s,
     describe_4090s,
-    describe_direct_call,
-    *SLOWDOWNS,
+    describe_worst_case_of_attach,
 )
 
 
@@ -111,7 +124,7 @@ def test_a_figure_of_the_readme_follows_from_its_table(describe):
 
 @pytest.mark.parametrize("describe", SLOWDOWNS)
 def test_a_predicted_slowdown_is_on_the_page_that_the_readme_links(describe):
-    assert describe() in (DOCS / "predictions.md").read_text(encoding="utf-8")
+    assert describe() in BENCHMARKS.read_text(encoding="utf-8")
 
 
 def test_the_readme_has_no_other_percentage_or_factor():
