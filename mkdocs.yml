@@ -9,11 +9,9 @@ nav:
       - Will it help?: planning.md
       - Gallery: gallery.md
   - Integrate:
-      - Training: training.md
-      - Existing jobs: jobs.md
-      - Frameworks: frameworks.md
-      - Meshes and FSDP2: meshes.md
-      - Sharded optimizers: sharded.md
+      - Training loops: training.md
+      - Trainers and other tools: jobs.md
+      - Sharded models and optimizers: meshes.md
       - Checkpoints: checkpoints.md
       - GPUs and networks: gpu.md
       - Migrating from another library: migration.md

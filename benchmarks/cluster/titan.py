@@ -1,6 +1,6 @@
 """torchtitan's trainer on two nodes of two gloo ranks: resuming after SIGKILL, and the bytes between the nodes.
 
-It runs the script in docs/frameworks.md on two layers of the Llama 3 debug model, with gradient accumulation and the
+It runs examples/torchtitan_train.py on two layers of the Llama 3 debug model, with gradient accumulation and the
 chunked loss, under HSDP and with interleaved pipeline stages. It runs on CPUs, and needs root and torchtitan 0.4.0.
 A node is a network namespace; both see one checkpoint folder. The text is Python's language reference.
 

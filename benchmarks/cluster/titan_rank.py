@@ -1,4 +1,4 @@
-"""One rank of the torchtitan benchmark: runs the training script in docs/frameworks.md, and records the results."""
+"""One rank of the torchtitan benchmark: runs examples/torchtitan_train.py, and records the results."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from benchmarks.cluster.titan_launches import ACCUMULATION, KILL_STEP, LAYOUTS, SAVE_STEP, STEPS, Launch, Record
 from benchmarks.faults.two_nodes import NODES, read_sent_bytes
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "frameworks.md"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "torchtitan_train.py"
 TOKENS = 16  # of a micro-batch
 LAYERS = 2
 
 
 def read_script(sync: str) -> str:
-    """Return the torchtitan script from docs/frameworks.md, with `sync` as its pipeline."""
-    script = PAGE.read_text().split("## torchtitan\n")[1].split("```")[1].removeprefix("text")
-    before, after = script.split('"sqrt8"')
+    """Return the example script, with `sync` as its pipeline."""
+    before, after = SCRIPT.read_text().split('"sqrt8"')
     return before + repr(sync) + after
 
 
@@ -84,7 +83,7 @@ def record_steps(record: Record, is_killed: bool) -> None:
 
 
 def train(launch: Launch, root: Path, rank: int) -> None:
-    """Run the script from docs/frameworks.md or the unmodified trainer, and save this rank's results."""
+    """Run the example script or the unmodified trainer, and save this rank's results."""
     record = Record(losses={}, sent_bytes={}, weights=torch.empty(0), gradients=torch.empty(0), warnings=[])
     record_steps(record, launch.kind == "killed")
     os.chdir(root)  # the recipe names its assets by relative paths

@@ -475,6 +475,7 @@ def test_examples_in_the_mesh_docs_match_single_process_training(rank: int, n: i
     blocks = read_blocks(PAGE.with_name("checkpoints.md"), "python")
     (code["Checkpoints"],) = (block.text for block in blocks if "per_rank()" in block.text)
     page: dict[str, Any] = {"torch": torch, "dist": dist, "pc": pc, "init_device_mesh": init_device_mesh}
+    page["fully_shard"] = fully_shard
 
     def run(title: str) -> None:
         source = code[title].replace("(1, 1)", "(2, 2)").replace("dist.destroy_process_group()", "")

@@ -67,12 +67,10 @@ def test_python_blocks_run_and_print_the_documented_output(
 RUN_ELSEWHERE = {
     "README.md": ("docs/test_front_pages.py", 5),
     "quickstart.md": ("docs/test_quickstart.py", 1),
-    "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
-    "jobs.md": ("docs/test_jobs.py", 3),
-    "sharded.md": ("examples/test_sharded_optimizer.py", 1),
+    "jobs.md": ("docs/test_jobs.py", 6),  # the first three in integrations/check_page.py
     "gpu.md": ("cuda/test_graph_guide.py", 1),
-    "meshes.md": ("lora/test_lora.py", 1),
+    "meshes.md": ("lora/test_lora.py", 2),  # the second in examples/test_sharded_optimizer.py
 }
 """The test that runs a page's `py` blocks, and how many it runs."""
 

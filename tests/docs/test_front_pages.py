@@ -47,7 +47,7 @@ def test_the_readme_explains_every_stage_of_its_programs():
 
 def test_the_line_for_the_trainer_is_that_of_the_guide():
     call, imports = re.search(r"`(trainer\..*?)`, after `(.*?)`", TEXT).groups()
-    assert f"{imports}\n\n{call}" in (DOCS / "frameworks.md").read_text(encoding="utf-8").replace("(sync)", '("sqrt8")')
+    assert f"{imports}\n\n{call}" in (DOCS / "jobs.md").read_text(encoding="utf-8")
 
 
 def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):

@@ -21,6 +21,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from examples import jax_collectives
 from tests.support.ddp_and_loop import batch
 from tests.support.pages import DOCS, read_blocks
 from tests.support.ranks import on_ranks
@@ -328,7 +329,7 @@ def test_the_reducers_for_jax_collectives_move_values_and_gradients(rank: int, n
     def move(every: Tensor) -> Tensor:
         return every.roll(1, 0) if name == "ppermute" else every.view(n, n, -1).transpose(0, 1).reshape(every.shape)
 
-    stage = page()[name]()
+    stage = getattr(jax_collectives, name)()
     x, factors = torch.randn(2, n, 6, 512, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     assert torch.equal(stage.start(x[rank]).wait()[0], move(x)[rank])
     rounded = pc.chain(pc.compress("sqrt8"), stage)(x[rank].float())

@@ -96,7 +96,7 @@ def run_with_all_reduce(model, meter, micro_batches):
 
 def run_with_sync_grads(model, meter, micro_batches):
     page = {"pc": pc}
-    exec(find_code("migration.md", "def train_step"), page)
+    exec(find_code("training.md", "def train_step"), page)
     return run_steps(model, meter, micro_batches, lambda *args: page["train_step"](model, *args, compute_loss))
 
 
@@ -108,7 +108,7 @@ def run_with_flat_gradients(model, meter, micro_batches):
     def average():
         grads = [param.grad for param in model.parameters()]
         page = {"pipeline": pc.parse("sqrt8"), "flat": parameters_to_vector(grads)}
-        exec(find_line("migration.md", "pipeline(flat)"), page)
+        exec(find_line("training.md", "pipeline(flat)"), page)
         vector_to_parameters(page["flat"], grads)
 
     return run_loop(model, meter, micro_batches, before_step=average)

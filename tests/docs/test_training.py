@@ -48,7 +48,7 @@ def run(title: str, namespace: dict[str, Any]) -> None:
 def run_setup(rank: int, *, attached: bool = False) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer]:
     """Run the page's setup, seed by rank, and return the namespace, a float64 reference model and its optimizer."""
     namespace: dict[str, Any] = {}
-    run("Training", namespace)
+    run("Training loops", namespace)
     if not attached:
         namespace["handle"].remove()
     torch.manual_seed(1 + rank)

@@ -21,10 +21,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import ptcollect as pc
 from examples import sharded_optimizer
 from examples.sharded_optimizer import ShardedOptimizer
+from tests.examples.standalone import run_copy
 from tests.support import ranks
 from tests.support.gathering import gather_objects
 from tests.support.nodes import launch_as
-from tests.support.pages import DOCS, read_blocks
+from tests.support.pages import DOCS, ROOT, read_blocks
 from tests.support.ranks import on_ranks
 
 ADAMW_SHAPES = [(7, 5), (1,), (), (4, 3, 2)]
@@ -162,7 +163,7 @@ def test_the_recipe_accumulates_leaves_frozen_layers_alone_and_follows_a_schedul
 
     names, reference = {"model": build_model()}, build_model().double()
     with mock.patch.dict(sys.modules, sharded_optimizer=sharded_optimizer):
-        exec(read_blocks(DOCS / "sharded.md", "py")[0].text, names)
+        exec(read_blocks(DOCS / "meshes.md", "py")[1].text, names)
     optimizers = names["optimizer"], torch.optim.AdamW(reference.parameters(), 1e-3)
     schedulers = [lr_scheduler.ExponentialLR(optimizer, 0.5) for optimizer in optimizers]
     for batches in torch.randn(3, 2, n, 4, 8) + 1:
@@ -441,11 +442,16 @@ def test_adamw_does_not_pad_a_parameter_with_few_rows(rank, n):
 
 
 def follow_guide(until=None):
-    code, names = "\n".join(block.text for block in read_blocks(DOCS / "sharded.md", "python")), {}
+    code, names = (ROOT / "examples" / "sharded_sgd.py").read_text(encoding="utf-8"), {}
     torch.manual_seed(dist.get_rank())
     with mock.patch.object(dist, "init_process_group"):
         exec(code[: code.index(until)] if until else code, names)
     return names
+
+
+def test_the_example_of_a_step_leaves_equal_weights_on_all_ranks():
+    sums = [line.split()[-1] for line in run_copy("sharded_sgd.py", n=4).splitlines()]
+    assert sums == [sums[0]] * 4
 
 
 @on_ranks(2)

@@ -1,4 +1,4 @@
-"""Runs the code examples of docs/frameworks.md."""
+"""Runs the code examples of docs/jobs.md for the Trainer, Lightning and accelerate."""
 
 import accelerate
 import lightning
@@ -13,12 +13,12 @@ from tests.support.pages import DOCS, read_blocks
 
 @cases(setup=FRAMEWORKS)
 def check_the_page_with_other_features(setup, folder):
-    """Run a framework's example from docs/frameworks.md with DiLoCo, in a less common setup.
+    """Run a framework's example from docs/jobs.md with DiLoCo, in a less common setup.
 
     The Trainer trains GPT-2 and then resumes, Lightning uses two optimizers with manual optimization, and accelerate
     also prepares a frozen teacher model.
     """
-    blocks = dict(zip(FRAMEWORKS, read_blocks(DOCS / "frameworks.md", "py"), strict=True))
+    code = read_blocks(DOCS / "jobs.md", "py")[list(FRAMEWORKS).index(setup)].text.replace('"sqrt8"', "sync")
     page, net = {"sync": "recipes.diloco(3)", "lightning": lightning}, Net(Job(None, folder))
     batches = torch.randn(5, 2, 8, generator=torch.Generator().manual_seed(rank()))
     if setup == "Trainer":
@@ -27,7 +27,7 @@ def check_the_page_with_other_features(setup, folder):
         best = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
         arguments = transformers.TrainingArguments(str(folder), use_cpu=True, num_train_epochs=2, report_to=[], **best)
         page["trainer"] = transformers.Trainer(net, arguments, train_dataset=data, eval_dataset=data)
-        exec(blocks[setup].text, page)
+        exec(code, page)
         page["trainer"].train()
         arguments.num_train_epochs = 5
         page["trainer"].train(resume_from_checkpoint=True)
@@ -46,7 +46,7 @@ def check_the_page_with_other_features(setup, folder):
             def configure_optimizers(self):
                 return [torch.optim.SGD(layer.parameters()) for layer in self.net.layers[::2]]
 
-        exec(blocks[setup].text.replace("Trainer(", "Trainer(accelerator='cpu', devices=2, max_steps=10, "), page)
+        exec(code.replace("Trainer(", "Trainer(accelerator='cpu', devices=2, max_steps=10, "), page)
         module = Manual()
         module.net = net
         page["trainer"].fit(module, batches)
@@ -55,7 +55,7 @@ def check_the_page_with_other_features(setup, folder):
         accelerator = page["accelerator"] = accelerate.Accelerator(cpu=True)
         accelerator.prepare_model(torch.nn.Linear(1, 1).requires_grad_(False), evaluation_mode=True)
         model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
-        exec(blocks[setup].text, page)
+        exec(code, page)
         for batch in batches:
             accelerator.backward(model(batch)["loss"])
             optimizer.step()

@@ -18,7 +18,7 @@ from tests.support.pages import DOCS, read_blocks
 from tests.support.traffic import STEPS, assert_compresses, read_weights
 
 WIDTH, MICRO_BATCHES = 256, 4
-RECIPES = dict(zip(FRAMEWORKS, (block.text for block in read_blocks(DOCS / "frameworks.md", "py")), strict=True))
+RECIPES = dict(zip(FRAMEWORKS, (block.text for block in read_blocks(DOCS / "jobs.md", "py")[:3]), strict=True))
 
 
 def build_arguments(folder, **options):
@@ -34,7 +34,7 @@ def draw_batches():
 def run_trainer(net, recipe, folder):
     samples = [{"x": x} for x in torch.randn(64, WIDTH, generator=torch.Generator().manual_seed(0))]
     trainer = transformers.Trainer(net, build_arguments(folder), train_dataset=samples)
-    exec(recipe, {"sync": "sqrt8", "trainer": trainer})
+    exec(recipe, {"trainer": trainer})
     trainer.train()
 
 
@@ -47,7 +47,7 @@ def run_lightning(net, recipe, folder):
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     options = {"accelerator": "cpu", "devices": 2, "max_steps": STEPS, "accumulate_grad_batches": MICRO_BATCHES}
-    page = {"sync": "sqrt8", "lightning": lightning, "options": options | {"default_root_dir": folder}}
+    page = {"lightning": lightning, "options": options | {"default_root_dir": folder}}
     exec((recipe or "trainer = lightning.Trainer()").replace("Trainer(", "Trainer(**options, "), page)
     module = Module()
     module.net = net
@@ -57,7 +57,7 @@ def run_lightning(net, recipe, folder):
 def run_accelerate(net, recipe, folder):
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=MICRO_BATCHES)
     model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1))
-    exec(recipe, {"sync": "sqrt8", "accelerator": accelerator})
+    exec(recipe, {"accelerator": accelerator})
     for batch in draw_batches():
         with accelerator.accumulate(model):
             accelerator.backward(model(batch)["loss"])

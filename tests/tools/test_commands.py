@@ -19,7 +19,9 @@ from tests.support.platforms import LOOPBACK
 from tests.support.scripts import EXAMPLES, output_of, start
 
 PROGRAMS = Path(sys.executable).parent
-FACTORY_COMMAND, SWIFT_COMMAND = (block.text for block in read_blocks(DOCS / "jobs.md", "sh"))
+FACTORY_COMMAND, SWIFT_COMMAND = (
+    block.text for block in read_blocks(DOCS / "jobs.md", "sh") if "job.yaml" in block.text
+)
 TOOLS = {
     "llama_factory.py": (FACTORY_OPTIONS, PYTHON_PATH, "llamafactory-cli train job.yaml", FACTORY_COMMAND),
     "swift_plugin.py": (SWIFT_OPTIONS, SWIFT_PYTHON_PATH, "swift sft job.yaml", SWIFT_COMMAND),

@@ -74,7 +74,7 @@ def test_opacus(rank, n, micro_batches):
         optimizer = DistributedDPOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), **privacy)
         if uses_recipe:
             exec(
-                find_inline_code("migration.md", "reduce_gradients"), {"pc": pc, "model": model, "optimizer": optimizer}
+                find_inline_code("training.md", "reduce_gradients"), {"pc": pc, "model": model, "optimizer": optimizer}
             )
         initial_weights = read_weights(model)
         for batches in draw_batches(rank, micro_batches):
