@@ -7,7 +7,6 @@ nav:
       - Quickstart: quickstart.md
       - Concepts: concepts.md
       - Will it help?: planning.md
-      - Gallery: gallery.md
   - Integrate:
       - Training loops: training.md
       - Trainers and other tools: jobs.md
@@ -17,11 +16,8 @@ nav:
       - Migrating from another library: migration.md
   - Send less:
       - Compression: compression.md
-      - Recipes: recipes.md
-      - Local SGD and DiLoCo: local_sgd.md
-      - Gossip: gossip.md
+      - Local steps and gossip: local_sgd.md
       - Fault tolerance: elastic.md
-      - Byzantine-robust aggregation: byzantine.md
   - Research:
       - Custom stages: extending.md
       - Implementing a method: methods.md
@@ -43,7 +39,6 @@ nav:
           - Simulation: api/simulation.md
           - Custom stages: api/extending.md
           - Errors: api/errors.md
-      - Short names: names.md
       - Limits: limits.md
       - Troubleshooting: troubleshooting.md
       - Benchmarks and predictions: benchmarks.md

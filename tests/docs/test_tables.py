@@ -11,14 +11,14 @@ from tests.support.pages import DOCS, ROOT
 
 
 def test_short_names_stand_for_the_listed_stages():
-    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", (DOCS / "names.md").read_text(encoding="utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", (DOCS / "concepts.md").read_text(encoding="utf-8"), re.MULTILINE)
     listed = {name: pc.parse(f"chain({stages})") for name, stages in rows}
     assert listed == {name: pc.parse(name) for name in (*SHORT_NAMES, "topk", "randk")}
 
 
 def test_documented_gossip_steps_to_consensus_match_the_computed_values():
     rows = re.findall(
-        r'^\| `"(\w+)"` \|.*\| (\d+) \| (\d+) \|$', (DOCS / "gossip.md").read_text(encoding="utf-8"), re.MULTILINE
+        r'^\| `"(\w+)"` \|.*\| (\d+) \| (\d+) \|$', (DOCS / "local_sgd.md").read_text(encoding="utf-8"), re.MULTILINE
     )
     assert rows
     for name, *steps in rows:
@@ -45,4 +45,6 @@ def test_the_listed_environment_variables_are_those_of_the_package():
 
 
 def test_every_recipe_is_in_the_guide():
-    assert set(pc.recipes.__all__) <= set(re.findall(r"\w+", (DOCS / "recipes.md").read_text(encoding="utf-8")))
+    pages = ((DOCS / name).read_text(encoding="utf-8") for name in ("compression.md", "local_sgd.md"))
+    sections = "".join(page.partition("\n## Recipes")[2].partition("\n#")[0] for page in pages)
+    assert set(pc.recipes.__all__) <= set(re.findall(r"\w+", sections))

@@ -1,4 +1,4 @@
-"""Test that recipes reproduce their papers' update rules when given the authors' settings from docs/recipes.md.
+"""Test that recipes reproduce their papers' update rules when given the authors' settings from docs/compression.md.
 
 The references are computed in float64. The update rules hold for any compressor, and ptcollect's quantizers differ from
 the authors'. The tests therefore replace the quantizers, using top-k where a residual is needed, and compress each
@@ -20,12 +20,12 @@ from tests.support.pages import DOCS
 
 RANKS, STEPS, SIDE = 3, 4, 64
 MATRIX = (SIDE, 2 * SIDE)
-TABLE = (DOCS / "recipes.md").read_text(encoding="utf-8").partition("| Authors' setting |")[2]
+TABLE = (DOCS / "compression.md").read_text(encoding="utf-8").partition("| Authors' setting |")[2]
 SETTINGS = dict(re.findall(r"^\| `(\w+)` \| `([^`]+)`", TABLE, re.MULTILINE))
 
 
 def build_recipe(name: str, arguments: str, replacements: dict[str, str]) -> pc.Pipeline:
-    """Build the recipe with its setting from docs/recipes.md, and apply the text `replacements` to its repr."""
+    """Build the recipe with its setting from docs/compression.md, and apply the text `replacements` to its repr."""
     code = repr(pc.parse(f"recipes.{name}({arguments}{SETTINGS[name]})"))
     for old, new in replacements.items():
         assert old in code

@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = [
     *sorted(ROOT.glob("*.md")),
-    ROOT / "examples" / "README.md",
+    *sorted((ROOT / "examples").glob("*.md")),
     ROOT / "tests" / "README.md",
     ROOT / "tests" / "cuda" / "standins" / "README.md",
     *sorted((ROOT / "benchmarks").rglob("*.md")),
