@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lint, quick, oldest, adapters, core, libraries, gpu]
+        part: [lint, quick, oldest, adapters, core, gpu, libraries]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

@@ -139,7 +139,8 @@ def test_ci_fails_an_entry_that_keeps_only_world_size_1(request, tmp_path):
 def test_the_workflow_runs_every_part_of_the_full_check():
     if not (ROOT / ".github").exists():
         pytest.skip("a source distribution has no workflow")
-    parts = re.search(r"^PARTS=\((.*)\)", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)[1].split()
+    lists = re.findall(r"PARTS=\((.*?)\)", (ROOT / ".ci/run").read_text(encoding="utf-8"))
+    parts = " ".join(lists).split()
     assert f"part: [{', '.join(parts)}]" in (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
 
 
