@@ -5,7 +5,8 @@ slow_cases.json lists what is left out, by the name of the function under tests/
     "adapters/test_hsdp.py::test_name": ["2-bf16", "4-int8"],
     "transforms/test_low_rank.py::test_long_training": "all"
 
-Every other case runs, so a new one needs no entry. pytest's summary names the listed ids that no longer exist.
+"all" also works for a file. Every other case runs, so a new one needs no entry. pytest's summary names the listed
+ids that no longer exist.
 
 A list must keep a case. Nothing is sent at world size 1, so it must also keep a larger size if the function has one.
 Otherwise the function's first case fails. The check is part of the collection, so that it sees the real parameters.
@@ -42,7 +43,6 @@ NEVER_THINNED = (
     "adapters/test_guard_quiet.py::test_local_steps_send_nothing",
     "adapters/test_hsdp_overlap.py::test_replica_equality_check_hashes_each_weight_at_most_once",
     "adapters/test_work_per_parameter.py",
-    "benchmarks/test_cluster_counts.py",
     "interpreters/planning/test_clusters.py::test_on_nccl_the_launches_and_the_host_time_do_not_grow_with_the_nodes",
     "laws/test_cost_guard.py",
 )
@@ -75,8 +75,9 @@ def thin_cases(items, entries):
     """Return the collected pytest `items` without the cases that `entries` list, in their order."""
     selected = set()
     for name, cases in group_by_function(items).items():
-        entry = entries.get(name.removeprefix("tests/"), [])
-        if entry == "all":
+        function = name.removeprefix("tests/")
+        entry = entries.get(function, [])
+        if "all" in (entry, entries.get(function.partition("::")[0])):
             continue
         listed = {f"{name}[{case}]" for case in entry}
         kept = [case for case in cases if case.nodeid not in listed]

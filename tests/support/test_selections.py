@@ -40,6 +40,7 @@ def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
 def test_ci_runs_all_cases_of_stored_formats_pages_and_bounds_on_calls():
     for entries in slow_cases.SECTIONS.values():
         assert [name for name in entries if name.startswith(slow_cases.NEVER_THINNED)] == []
+        assert [name for name in slow_cases.NEVER_THINNED if name.partition("::")[0] in entries] == []
 
 
 SLOW = "support/test_selections.py::test_slow"
@@ -62,6 +63,10 @@ def test_ci_leaves_out_only_the_listed_cases_and_reports_stale_ids(collected, en
     assert [item.name for item in selected] == [*(f"test_slow[{case}]" for case in expected), "test_new"]
     assert slow_cases.list_stale_ids(selected) == [f"tests/{SLOW}[{case}]" for case in stale]
     assert not any(slow_cases.REJECTION in item.stash for item in selected)
+
+
+def test_ci_leaves_out_a_whole_file(collected):
+    assert slow_cases.thin_cases(collected, {"support/test_selections.py": "all"}) == []
 
 
 def test_ci_fails_an_entry_that_lists_every_case(collected):
