@@ -59,6 +59,7 @@ class ChunkedTopK(Placing):
     name = "topk"
     max_encodings = 2
     _is_cacheable = property(attrgetter("codec._is_cacheable"))
+    _undeclared_blocks = property(attrgetter("codec._undeclared_blocks"))
     _sums_blocks = False
     _piece_unit = 0
     ratio: float

@@ -60,8 +60,8 @@ class _Rotated(Placing):
     draws = property(attrgetter("codec.draws"))
     max_encodings = property(attrgetter("codec.max_encodings"))
     needs_feedback = property(attrgetter("codec.needs_feedback"))
-    _is_resizable = property(attrgetter("codec._is_resizable"))
     _is_cacheable = property(attrgetter("codec._is_cacheable"))
+    _undeclared_blocks = property(attrgetter("codec._undeclared_blocks"))
     _sums_blocks = False
     _piece_unit = 0
     codec: Codec
@@ -77,6 +77,11 @@ class _Rotated(Placing):
     @property
     def _scale_span(self) -> int:
         return math.lcm(self.block, self.codec._scale_span)
+
+    @functools.cached_property
+    def _is_resizable(self) -> bool:
+        """The rotation adapts to any width, so only the fixed blocks of the inner codec limit the padding."""
+        return self.codec._is_resizable or not self.codec._scale_span
 
     def _confine_scales(self, unit: int) -> Codec:
         inner = self.codec._confine_scales(unit)

@@ -93,4 +93,5 @@ class _Sqrt4(BlockCodec):
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
-        return None if self.block % 2 else Format(Kind.SQRT4, self._group, self.block)
+        is_subclass = type(self) is not _Sqrt4  # the kernel would ignore its methods
+        return None if is_subclass or self.block % 2 else Format(Kind.SQRT4, self._group, self.block)

@@ -69,4 +69,5 @@ class _Sqrt8(_Scaled):
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
-        return Format(Kind.SQRT8, self._group, self.block)
+        is_subclass = type(self) is not _Sqrt8  # the kernel would ignore its methods
+        return None if is_subclass else Format(Kind.SQRT8, self._group, self.block)

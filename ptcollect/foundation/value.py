@@ -71,6 +71,10 @@ class Value:
             positional = False  # what follows the first option is keyword-only
         return f"{self.name}({', '.join(parts)})"
 
+    def _describe_derived(self) -> str:
+        """Return the facts beside its fields that ranks must agree on, for `canonical`."""
+        return ""
+
     def as_option(self) -> str:
         """Return the source text of this value as an argument of another stage or codec."""
         return repr(self)
@@ -140,7 +144,8 @@ def canonical(value: Any, *, reads_devices: bool = True) -> str:
     name = f"{kind.__module__}.{kind.__qualname__}"
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = (f"{f.name}={describe(getattr(value, f.name))}" for f in dataclasses.fields(value) if f.compare)
-        return f"{name}({','.join(fields)})"
+        derived = value._describe_derived() if isinstance(value, Value) else ""
+        return f"{name}({','.join(fields)}){derived}"
     if isinstance(value, enum.Enum):
         return f"{name}.{value.name}" if value.name else f"{name}({describe(value.value)})"
     if isinstance(value, dict):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ import torch
 from ptcollect.foundation.value import whole_number
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.testing.codec_contract import check_codec_contracts
 from ptcollect.testing.declarations import check_declarations
 from ptcollect.testing.trial import Trial
 from ptcollect.testing.update_error import measure_update_error
@@ -41,10 +43,15 @@ def check_pipeline(
     `pointwise` and `transpose`, and a codec's `draws` and `scale_shared_by`. It warns if leaves share the scale of a
     codec that does not declare it. It cannot know what the pipeline is meant to compute.
 
+    A custom codec is first run alone. The check names one that returns scales of the wrong shape, changes its input,
+    gives codes that do not fit its bits, fails on a short last block or an empty part, or is harmed by the padding
+    that it declares. A fault that only some models meet is a `RuntimeWarning`.
+
     Args:
         pipeline: a complete pipeline or its text, with the custom stage or codec where you will use it.
         like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
-        ranks: the world size, at least 2.
+        ranks: the world size, at least 2. A stateful pipeline is also resumed on one more rank, or else on twice as
+            many; a reducer that needs certain world sizes declares them with ``check=``.
         axes: the dims of a mesh and their sizes, in place of `ranks`.
         nodes: the number of consecutive ranks in a node, or the node of each rank, as for `simulate`; None: one node.
             A number raises `ranks` to at least two full nodes, and a list replaces it. `vmap` has no nodes, so with
@@ -71,6 +78,7 @@ def check_pipeline(
     like = {path: torch.zeros(shape) for path, shape in _SHAPES.items()} if like is None else like
     trial = Trial(pipeline, like, ranks, axes, nodes, torch.Generator().manual_seed(0))
     with torch.random.fork_rng(devices=[]):
+        check_codec_contracts(replace(trial, generator=torch.Generator().manual_seed(1)))  # the laws keep their inputs
         start = trial.draw_tree()
         states = [pipeline.init(start) for _ in range(ranks)]
         for step in range(steps):
@@ -80,8 +88,8 @@ def check_pipeline(
                 continue
             run = trial.check_purity(trees, states)
             trial.check_agreement(run, step)
-            trial.check_resume(trees, states, run)
             trial.check_conservation(trees, states, run)
+            trial.check_resume(trees, states, run)
             trial.check_nan(trees, states, step)
             if step == steps - 1 and nodes is None:
                 trial.check_virtual_ranks(trees, states, run)

@@ -7,7 +7,8 @@ import io
 import math
 import pickle
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -129,7 +130,12 @@ class Trial:
         if self.axes is None and self.pipeline.consensus:  # a topology may exist for one world size only
             for size in (self.ranks + 1, 2 * self.ranks) if self.nodes is None else (2 * self.ranks,):
                 if all(_accepts_size(stage, size) for stage in self.pipeline.reducers()):
-                    grown = self.simulate((trees * 2)[:size], [checkpoint] * size)
+                    note = (
+                        f"check_pipeline resumed a checkpoint of {self.ranks} ranks on {size}; if a reducer needs "
+                        "certain world sizes, declare them with @pc.reducer(check=...)"
+                    )
+                    with _add_note(note):
+                        grown = self.simulate((trees * 2)[:size], [checkpoint] * size)
                     self.require(
                         _is_finite(grown.trees),
                         "resharding",
@@ -156,12 +162,9 @@ class Trial:
         poisoned = copy.deepcopy(trees[0])
         for leaf in select_floating(flatten(poisoned)[0]).values():
             leaf.view(-1)[-1:] = torch.nan
-        try:
+        note = "check_pipeline injected NaN, as an overflow would; apply nan_to_num before a factorization or int()"
+        with _add_note(note):
             run = self.simulate([poisoned, *trees[1:]], states)  # check_pipeline has injected NaN
-        except Exception as error:
-            note = "check_pipeline injected NaN, as an overflow would; apply nan_to_num before a factorization or int()"
-            vars(error).setdefault("__notes__", []).append(note)  # add_note needs Python 3.11
-            raise
         receivers = run.trees if self.pipeline.consensus and self.axes is None else run.trees[:1]
         gives_zeros = any(stage.engine_hints.skips_with == 0 for stage in self.pipeline.keepers)
         arrived = gives_zeros or _is_finite(poisoned) or not any(map(_is_finite, receivers))
@@ -204,6 +207,16 @@ class Trial:
                     (pulled,) = torch.autograd.grad(result, x, y)
                 matches = torch.isclose((result * y).sum(), (x * pulled).sum())
                 self.require(matches, "derivatives", f"{stage!r} is not linear, or its transpose= is wrong")
+
+
+@contextmanager
+def _add_note(note: str) -> Iterator[None]:
+    """Add `note` to any exception, which would otherwise not say what the check has changed."""
+    try:
+        yield
+    except Exception as error:
+        vars(error).setdefault("__notes__", []).append(note)  # add_note needs Python 3.11
+        raise
 
 
 def _add_residuals(trees: Sequence[Any], states: Sequence[State], path: str) -> Tensor:

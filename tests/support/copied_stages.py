@@ -28,6 +28,9 @@ def _copy_module(name):
     spec = importlib.util.spec_from_file_location(f"copy_of_{name.replace('.', '_')}", sys.modules[name].__file__)
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
+    for kind in vars(module).values():
+        if isinstance(kind, type) and issubclass(kind, pc.codecs.BlockCodec) and kind.__module__ == spec.name:
+            kind.scale_shared_by = "block"  # only the originals inherit it
     return module
 
 
@@ -61,6 +64,7 @@ class my_int8(pc.codecs.BlockCodec):
     """The arithmetic of `int8`, without its kernel."""
 
     bits, levels, scale_dtype = 8, 127, torch.float32
+    scale_shared_by = "block"
     block: int = 256
 
     def quantised(self, rows):

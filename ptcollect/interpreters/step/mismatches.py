@@ -91,7 +91,9 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
     for what, fact in first.facts.items():
         odd = next((each for each in described if each.facts[what] != fact), None)
         if odd is not None:
-            expected, found = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
+            expected, found = fact, odd.facts[what]
+            if what == "pipelines" and first.pipeline != odd.pipeline:  # shorter, but it omits what a codec derives
+                expected, found = first.pipeline, odd.pipeline
             if what in ("missing options", "check options"):
                 expected, found = repr(expected), repr(found)
             raise CallMismatchError(
