@@ -87,8 +87,9 @@ def _check_input_is_kept(trial: Trial, codec: Codec, x: Tensor) -> None:
         f"{codec!r} changes its input in place, which corrupts the residual of error_feedback, and any gradient that "
         f"is sent without a copy; compute into a new tensor in `{method}`, as with x / scale instead of x.div_(scale)"
     )
-    has_residuals = any(isinstance(stage, ErrorFeedback) for stage in trial.pipeline.all_stages())
-    trial.require(not has_residuals, _LAW, complaint)
+    with_feedback = [part for part in trial.pipeline.walk() if isinstance(part.wrapper, ErrorFeedback)]
+    has_residual = any(type(other) is type(codec) for part in with_feedback for other in list_codecs(part))
+    trial.require(not has_residual, _LAW, complaint)
     warn_caller(complaint, RuntimeWarning)
 
 

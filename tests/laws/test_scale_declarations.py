@@ -26,7 +26,7 @@ codec_class = dataclass(frozen=True, repr=False)
 class fixed(C.BlockCodec):
     """4 bits in blocks of exactly 32 elements, as in MXFP4."""
 
-    bits, levels, block = 4, 7, 32
+    bits, levels, block, scale_shared_by = 4, 7, 32, "block"
 
     def quantised(self, rows):
         assert self.block == 32
@@ -170,7 +170,7 @@ def test_small_leaves_get_shorter_blocks_or_whole_fixed_ones(codec, size):
 
 def test_a_huge_fixed_block_gets_no_padding():
     class huge(C.BlockCodec):
-        bits, block, quantised = 8, 1 << 30, my_int8.quantised
+        bits, block, quantised, scale_shared_by = 8, 1 << 30, my_int8.quantised, "block"
 
     trees = [{"a": torch.ones(30), "b": torch.ones(30)}] * 3
     assert pc.simulate(pc.chain(pc.bucketize(), pc.compress(huge()), pc.average()), trees).bytes[0] == 4 * (20 + 2)
@@ -347,7 +347,8 @@ def test_check_pipeline_warns_of_a_shared_scale_only_for_a_dense_codec_in_bucket
     with pytest.warns(RuntimeWarning, match='share a scale of one_scale.*declare scale_shared_by = "leaf"'):
         check_pipeline(pc.chain(pc.bucketize(), pc.compress(one_scale()), pc.average()), steps=1)
     check_pipeline(pc.chain(pc.compress(one_scale()), pc.average()), steps=1)
-    sparse = declare(one_scale, None, max_encodings=2)
+    check_pipeline(pc.chain(pc.bucketize(), pc.compress(declare(one_scale, None)), pc.average()), steps=1)
+    sparse = type("sparse", (one_scale,), {"max_encodings": 2})()
     check_pipeline(pc.chain(pc.bucketize(), pc.compress(sparse), pc.average()), steps=1)
 
 
@@ -424,14 +425,14 @@ def test_a_codec_that_a_shorter_block_would_change_keeps_its_blocks(codec):
     torch.testing.assert_close(result, leaves, rtol=0.01, atol=0)
 
 
-def test_check_pipeline_only_warns_if_the_blocks_of_an_undeclared_block_codec_share_a_scale():
+def test_check_pipeline_finds_blocks_that_share_a_scale():
     @dataclass(frozen=True, repr=False)
     class two_levels(my_int8):
         def quantised(self, rows):
             scale = torch.maximum(rows.abs().amax(1), rows.abs().amax() / 4) / 127
             return scale, (rows / scale.clamp(min=1e-37).unsqueeze(1)).round()
 
-    with pytest.warns(RuntimeWarning, match="several leaves share a scale of two_levels"):
+    with pytest.raises(AssertionError, match="one block of 256 elements changes the values of another"):
         pc.testing.check_pipeline(pc.chain(pc.bucketize(), pc.compress(two_levels()), pc.average()), steps=1)
 
 
