@@ -62,12 +62,15 @@ def _check_quantised(trial: Trial, codec: BlockCodec, rows: Tensor) -> None:
     if codes.shape != shape:
         return
     is_decoded = scales.flatten().to(codec.scale_dtype).float().ne(0).expand(len(rows))
-    codes = codes[is_decoded].float().nan_to_num().trunc()
+    codes = codes[is_decoded].cpu().double().nan_to_num().trunc()
     if not codes.numel():
         return
     low, high, half = float(codes.min()), float(codes.max()), 2 ** (codec.bits - 1)
-    is_signed = type(codec).numbers is BlockCodec.numbers  # an override can unwrap any range of 2**bits codes
-    fits = -half <= low <= high < half if is_signed else high - low < 2 * half
+    if type(codec).numbers is BlockCodec.numbers:
+        offset = 2 * half * round((low + high) / (4 * half))  # `int8` leaves a constant in the bits that are not stored
+        fits = -half <= low - offset and high - offset < half
+    else:  # an override can unwrap any range of 2**bits codes
+        fits = high - low < 2 * half
     if not fits:
         warn_caller(
             f"{codec!r} gives codes from {low:.0f} to {high:.0f}, but bits = {codec.bits} stores only {-half} to "

@@ -83,7 +83,5 @@ def test_all_to_all_avg_calls_the_accumulate_of_a_derived_codec():
 
     n = 3
     pipeline = pc.chain(pc.compress(Counted(256)), pc.all_to_all_avg())
-    pc.simulate(pipeline, [torch.ones(4096)] * n)  # the first call also tests whether the codec can be padded
-    calls.clear()
     pc.simulate(pipeline, [torch.ones(4096)] * n)
-    assert len(calls) == n * (n - 1)  # on each rank, for the terms before the last
+    assert len(calls) == n * 2 * n  # on each rank, for each term of its mean, and for each part of the result

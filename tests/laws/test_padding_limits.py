@@ -13,6 +13,7 @@ from tests.laws.test_scale_declarations import SETTINGS, assert_near_mean, reduc
 from tests.laws.test_separate_scales import assert_independent
 from tests.support.combinations import by_pairs
 from tests.support.copied_stages import direct_avg, my_int8
+from tests.support.unusual_codecs import derive
 
 ODD_BLOCKS = (my_int8(1000), my_int8(10**6), my_int8(sys.maxsize // 16), pc.codecs.int8(block=10**6))
 
@@ -53,7 +54,7 @@ SPREADS = {
 class by_spread(pc.codecs.BlockCodec):
     """It loses a block of similar values, such as a tiny leaf that is padded with copies of itself."""
 
-    bits, levels = 8, 127
+    bits, levels, scale_shared_by = 8, 127, None
     spread: str
     block: int = 100
 
@@ -71,24 +72,22 @@ def test_a_scale_from_the_spread_keeps_a_tiny_leaf(spread, setting, bias):
     torch.testing.assert_close(result["bias"], (size + 1) / 2 * leaves["bias"], rtol=0.1, atol=0)
 
 
-@dataclass(frozen=True, repr=False)
-class undeclared_by_spread(by_spread):
-    scale_shared_by = None
-
-
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(backend):
-    trees = [{"w": torch.arange(330.0).add(rank).sin()} for rank in range(3)]
-    codecs = by_spread("deviation"), undeclared_by_spread("deviation")
-    pipelines = [pc.chain(pc.compress(codec), pc.average()) for codec in codecs]
-    result, unpadded = (pc.simulate(pipeline, trees, backend=backend) for pipeline in pipelines)
-    assert torch.equal(result.trees[0]["w"], unpadded.trees[0]["w"])
-    assert result.bytes == unpadded.bytes
+    def round_parts(x):
+        return torch.cat([codec.decode(codec.encode(part, key), 110, x.dtype) for part in x.split(110)])
+
+    codec, key = by_spread("deviation"), pc.codecs.Key(0, "w", 0, 0)
+    leaves = [torch.arange(330.0).add(rank).sin() for rank in range(3)]
+    run = pc.simulate(pc.chain(pc.compress(codec), pc.average()), leaves, backend=backend)
+    torch.testing.assert_close(run.trees[0], round_parts(sum(map(round_parts, leaves)) / 3))
+    assert run.bytes[0] == 4 * codec.wire_bytes(110)
 
 
-def test_check_pipeline_says_why_a_scale_from_the_spread_is_shared():
-    with pytest.warns(RuntimeWarning, match="share a scale of by_spread.*loses a block of similar values"):
-        check_pipeline(pc.chain(pc.bucketize(), pc.compress(by_spread("deviation or one")), pc.average()), steps=1)
+def test_check_pipeline_says_that_padding_harms_a_scale_from_the_spread():
+    codec = derive(by_spread, scale_shared_by="block")("deviation or one")
+    with pytest.warns(RuntimeWarning, match="by_spread.*block of equal values.*scale_shared_by = None"):
+        check_pipeline(pc.chain(pc.bucketize(), pc.compress(codec), pc.average()), steps=1)
 
 
 @pc.reducer

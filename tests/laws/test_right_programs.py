@@ -207,12 +207,19 @@ ROWS = [
         "This is harmless if the order is the same on all",
     ),
     Row(pipelines.share_a_scale_inside_shard, ["gets flat parts"], "This is harmless if it undoes", ranks=4),
-    Row(pipelines.check_an_undeclared_cast_in_buckets, ["several leaves share a scale"]),
+    Row(pipelines.check_an_undeclared_cast_in_buckets, ["under bucketize, several leaves share a scale"]),
     Row(
         pipelines.check_a_codec_for_whole_buckets,
-        ["several leaves share a scale"],
+        ["under bucketize, several leaves share a scale"],
         "This is harmless if the codec is meant for whole buckets",
     ),
+    Row(pipelines.average_whole_blocks_with_an_undeclared_codec, ["_warn_of_undeclared_blocks"]),
+    Row(pipelines.decline_padding_for_a_codec_that_selects, ["_warn_of_undeclared_blocks", "_check_padding"]),
+    Row(
+        pipelines.check_a_codec_with_unsigned_codes,
+        ["wrap around", "_check_input_is_kept", "fails on an empty part", "accept any length", "_check_padding"],
+    ),
+    Row(pipelines.check_a_codec_for_whole_blocks, ["accept any length"], "This is harmless if each rank's part"),
     Row(
         pipelines.check_an_undeclared_mean_on_similar_leaves,
         ["gets no padding between leaves"],

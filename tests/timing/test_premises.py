@@ -18,9 +18,10 @@ from ptcollect.interpreters.runtime.driver import Driver
 from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
 from ptcollect.interpreters.step.arrivals import Arrivals
 from ptcollect.interpreters.step.order import Order, choose_order
-from ptcollect.interpreters.step.tags import compute_tag
+from ptcollect.interpreters.step.tags import TAG_LIMIT, compute_tag
 from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.requests import About, Arrival, Exchange, Fork
+from ptcollect.transforms.linear import Linear
 from tests.random_programs.custom_stages import average_part, list_peers, root_avg
 from tests.support.ranks import on_ranks
 from tests.timing.interleavings import interleave, shrink_window
@@ -48,6 +49,21 @@ def test_each_position_in_a_tree_of_forks_has_its_own_tag():
     indices = (0, 1, 7, 8, 9, 63, 64, 72, 4096)
     positions = [each for depth in range(4) for each in itertools.product(indices, repeat=depth)]
     assert len(set(map(compute_tag, positions))) == len(positions)
+
+
+def test_a_position_fits_if_its_indices_have_seven_octal_digits():
+    assert max(map(compute_tag, [(7,) * 7, (8**7 - 1,), (511, 7, 511)])) < TAG_LIMIT
+
+
+def test_nested_partitions_do_not_slow_a_leaf_in_pieces():
+    tree = {f"l{i:03}": torch.empty(64, device="meta") for i in range(70)}
+    tree["z"] = torch.empty(128256, 2048, device="meta")
+    link = pc.two_level(pc.Link(1e10, 1e-5), pc.Link(1.25e9, 0.05), 2)
+    inner = pc.chain(pc.shard(), pc.compress("int8"), pc.all_to_all_avg())
+    flat = pc.partition({"l000": pc.average(), "l001": pc.average(), "*": inner})
+    nested = pc.partition({"l000": pc.average(), "*": pc.partition({"l001": pc.average(), "*": inner})})
+    runs = [pc.simulate(each, [tree] * 4, link=link, nodes=2) for each in (flat, nested)]
+    assert max(runs[1].seconds) < 1.05 * max(runs[0].seconds)  # simulated times
 
 
 @pc.reducer(same_peers=True)
@@ -213,18 +229,22 @@ def test_all_built_in_transforms_declare_the_same_peers():
     }
 
 
+def test_a_subclass_of_a_built_in_transform_does_not_inherit_the_same_peers_declaration():
+    class negated(Linear):
+        there = back = staticmethod(torch.neg)
+
+    class declared(negated):
+        same_peers = True
+
+    assert [kind.same_peers for kind in (Linear, negated, declared)] == [True, False, True]
+
+
 @pytest.mark.parametrize(
-    ("reducer", "world_size", "order"),
-    [
-        (pc.ring_reduce(), 2, Order.BY_TAG),
-        (pc.ring_reduce(), 3, Order.OLDEST_FIRST),
-        (halving_avg(), 3, Order.OLDEST_FIRST),
-        (pc.all_to_all_avg(), 3, Order.BY_TAG),
-        (pc.average(), 3, Order.BY_LEVEL),
-    ],
+    ("reducer", "world_size"),
+    [(pc.ring_reduce(), 2), (pc.ring_reduce(), 3), (halving_avg(), 3), (pc.all_to_all_avg(), 3), (pc.average(), 3)],
     ids=str,
 )
-def test_a_custom_transform_may_block_in_a_collective_of_its_own(reducer, world_size, order):
+def test_a_custom_transform_may_block_in_a_collective_of_its_own(reducer, world_size):
     class BlockingRank(VirtualRank):
         @property
         def can_resume(self):
@@ -240,7 +260,7 @@ def test_a_custom_transform_may_block_in_a_collective_of_its_own(reducer, world_
 
     pipeline = pc.chain(enter_barriers(), reducer)
     endpoint = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None).make_endpoint(0, "rank 0", [])
-    assert choose_order(pipeline, endpoint) is order
+    assert choose_order(pipeline, endpoint) is Order.BY_LEVEL
     for seed in range(4):
         barriers = [0] * world_size
         with shrink_window(64):

@@ -13,6 +13,7 @@ from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.testing import check_pipeline
 from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes
+from tests.support.unusual_codecs import by_largest, derive, min_max, sparse_ternary, unsigned
 
 
 def _draw_tree(rank):
@@ -85,6 +86,35 @@ def check_a_codec_for_whole_buckets(rank, n):
     pipeline = pc.chain(pc.bucketize(), pc.compress(one_scale()), pc.all_gather_avg())
     check_pipeline(pipeline, steps=1)
     _check_mean(pipeline, rank, n, atol=0.03)
+
+
+def average_whole_blocks_with_an_undeclared_codec(rank, n):
+    pipeline = pc.chain(pc.bucketize(), pc.compress(derive(by_largest)()), pc.average())
+    means = pipeline([torch.full((128,), 1.0 + rank), torch.full((128,), 1e-6 * (1 + rank))])
+    assert_close(means, [torch.full((128,), 1.5), torch.full((128,), 1.5e-6)], rtol=1e-5, atol=0)
+
+
+def decline_padding_for_a_codec_that_selects(rank, n):
+    codec = derive(sparse_ternary, scale_shared_by=None)()
+    check_pipeline(pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), steps=1)
+
+
+def check_a_codec_with_unsigned_codes(rank, n):
+    pipeline = pc.chain(pc.bucketize(), pc.compress(derive(unsigned, scale_shared_by="block")()), pc.average())
+    check_pipeline(pipeline, steps=1)
+    _check_mean(pipeline, rank, n, atol=0.5)
+
+
+def check_a_codec_for_whole_blocks(rank, n):
+    class whole_blocks(min_max):
+        scale_shared_by = "block"
+
+        def encode(self, x, key):
+            return super().encode(x.view(-1, self.block).flatten(), key)
+
+    pipeline = pc.chain(pc.compress(whole_blocks()), pc.all_gather_avg())
+    check_pipeline(pipeline, like={"w": torch.zeros(4, 16)}, steps=1)
+    assert_close(pipeline(torch.full((32,), 1.0 + rank)), torch.full((32,), 1.5))
 
 
 def check_an_undeclared_mean_on_similar_leaves(rank, n):

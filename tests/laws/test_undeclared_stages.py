@@ -1,0 +1,309 @@
+"""A custom stage gets no benefit that its own code does not declare."""
+
+import random
+import time
+import warnings
+from dataclasses import dataclass
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import ptcollect as pc
+from tests.laws.test_scale_declarations import SETTINGS
+from tests.laws.test_separate_scales import Net, assert_independent, draw
+from tests.support.combinations import by_pairs
+from tests.support.nodes import connect_nodes
+from tests.support.ranks import on_ranks
+from tests.support.unusual_codecs import by_largest, derive, per_tensor, sparse_ternary, unguarded_terngrad
+
+C = pc.codecs
+SHARES = "several leaves share a scale of"
+allows_shared_scales = pytest.mark.filterwarnings(f"ignore:{SHARES}")
+
+
+def build_mean(codec, reducer=pc.all_gather_avg):
+    return pc.chain(pc.bucketize(), pc.compress(codec), reducer())
+
+
+def record_warnings(action):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        action()
+    return [str(each.message) for each in caught]
+
+
+# Inheritance.
+
+
+@pytest.mark.parametrize("base", [C.BlockCodec, type(C.int8()), type(C.sqrt4()), type(C.bf16())])
+def test_only_the_users_classes_pass_on_a_declaration(base):
+    class mixin:
+        scale_shared_by = "leaf"
+
+    undeclared = derive(base)
+    assert undeclared.scale_shared_by is None
+    assert derive(derive(base, scale_shared_by="block")).scale_shared_by == "block"
+    assert type("mixed", (undeclared, mixin), {}).scale_shared_by == "leaf"
+
+
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int8"])
+def test_a_subclass_of_a_built_in_codec_runs_its_own_methods_and_not_the_kernel(name):
+    class doubling(type(C.by_name(name))):
+        def quantised(self, rows):
+            scale, codes = super().quantised(rows)
+            return 2 * scale, codes
+
+    result = pc.simulate(pc.chain(pc.compress(doubling(64)), pc.all_gather_avg()), [torch.ones(4096)] * 2).trees[0]
+    torch.testing.assert_close(result, torch.full((4096,), 2.0), rtol=0.05, atol=0)
+
+
+def test_vmap_encodes_each_rank_alone_for_a_subclass_of_a_cast():
+    class thresholded(type(C.bf16())):
+        def encode(self, x, key):
+            return super().encode(x * (x.abs() > 0.5 * x.abs().mean()), key)
+
+    sync = pc.chain(pc.compress(thresholded()), pc.all_gather_avg())
+    assert pc.vmap(sync)(torch.tensor([[1.0, 1.0], [64.0, 64.0]])).tolist() == [[32.5, 32.5]] * 2
+
+
+# No padding.
+
+
+@allows_shared_scales
+@pytest.mark.parametrize("members", [{}, {"scale_shared_by": None}], ids=str)
+def test_a_codec_that_selects_within_a_block_sends_every_small_leaf(members):
+    shapes = {"weight": (16, 256), "bias": (256,), "head.bias": (3,), "temperature": ()}
+    grads = {path: torch.randn(shape).sign() * (0.5 + torch.rand(shape)) for path, shape in shapes.items()}
+    sync = pc.chain(pc.error_feedback(), build_mean(derive(sparse_ternary, **members)()))
+    states, means, steps = None, dict.fromkeys(grads, 0), 60
+    for _ in range(steps):
+        run = pc.simulate(sync, [grads, grads], states)
+        states, means = run.states, {path: means[path] + run.trees[0][path] / steps for path in grads}
+    for path, grad in grads.items():
+        assert (means[path] - grad).norm() < 0.25 * grad.norm(), path
+
+
+@allows_shared_scales
+def test_an_undeclared_codec_gets_no_block_of_zeros():
+    shapes = {"0.weight": (64, 256), "0.bias": (256,), "1.weight": (4, 256), "1.bias": (4,)}
+    grads = [{path: 1 + 2 * torch.rand(shape) for path, shape in shapes.items()} for _ in range(4)]
+    result = pc.simulate(build_mean(unguarded_terngrad(), pc.all_to_all_avg), grads).trees[0]
+    assert abs(result["0.weight"].mean() - 2) < 0.1
+
+
+@allows_shared_scales
+def test_an_undeclared_codec_encodes_nothing_but_the_gradients():
+    seen = []
+
+    @dataclass(frozen=True, repr=False)
+    class recording(by_largest):
+        def quantised(self, rows):
+            seen.append(rows.flatten().clone())
+            return super().quantised(rows)
+
+    pc.simulate(build_mean(recording()), [{"a": torch.full((70,), 3.0), "b": torch.full((5,), 3.0)}] * 2)
+    assert torch.equal(torch.cat(seen), torch.full((2 * 75,), 3.0))
+
+
+# The warning.
+
+
+@by_pairs(setting=SETTINGS, wrap=(lambda codec: codec, C.rotated))
+def test_the_warning_is_issued_once_and_its_line_separates_the_leaves(setting, wrap):
+    front, reducer, size, options = SETTINGS[setting]
+
+    def run(kind, factor=1.0):
+        trees = [draw(rank, 0, factor) for rank in range(size)]
+        return pc.simulate(pc.chain(*front, pc.compress(wrap(kind(256))), reducer), trees, **options).trees[0]
+
+    undeclared = derive(by_largest)
+    (text,) = record_warnings(lambda: [run(undeclared), run(undeclared)])
+    assert text.startswith(f"{SHARES} by_largest")
+    assert 'add the line scale_shared_by = "block"' in text
+    assert_independent(lambda factor: run(derive(by_largest, scale_shared_by="block"), factor))
+    silent = run(derive(by_largest, scale_shared_by=None))
+    torch.testing.assert_close(silent, run(undeclared), rtol=0, atol=0)
+
+
+def test_the_values_of_a_chunked_topk_warn_too():
+    sync = build_mean(C.topk(0.25, chunk=64, values=derive(by_largest)()))
+    with pytest.warns(RuntimeWarning, match=SHARES):
+        pc.simulate(sync, [{"a": torch.ones(64), "b": torch.ones(64)}] * 2)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "reducer", "count"),
+    [
+        ([70], pc.average, 0),
+        ([64, 128], pc.all_gather_avg, 0),
+        ([128, 128], pc.all_to_all_avg, 0),
+        ([64, 128], pc.all_to_all_avg, 1),  # the second part starts within a leaf, and its blocks do too
+        ([70, 58], pc.all_gather_avg, 1),
+    ],
+)
+def test_the_warning_needs_a_block_that_can_span_two_leaves(sizes, reducer, count):
+    sync, tree = build_mean(derive(by_largest)(), reducer), [torch.ones(size) for size in sizes]
+    assert len(record_warnings(lambda: pc.simulate(sync, [tree] * 2))) == count
+
+
+@on_ranks(2)
+def test_training_under_ddp_warns_once_and_gives_the_mean(rank, n):
+    model = nn.parallel.DistributedDataParallel(Net(draw(0, 9, 1.0)))
+    pc.attach(build_mean(derive(by_largest)(), pc.average), model)
+
+    def train():
+        for _ in range(3):
+            model.zero_grad()
+            model(draw(rank, 0, 1.0)).backward()
+
+    assert [text[: len(SHARES)] for text in record_warnings(train)] == [SHARES]
+    for name, param in model.module.named_parameters():
+        torch.testing.assert_close(param.grad, (draw(0, 0, 1.0)[name] + draw(1, 0, 1.0)[name]) / 2, rtol=0, atol=0.04)
+
+
+# All ranks derive the same layout.
+
+
+@on_ranks(2)
+def test_a_codec_that_draws_from_each_ranks_own_generator_gives_equal_means(rank, n):
+    @dataclass(frozen=True, repr=False)
+    class noisy(C.BlockCodec):
+        bits, levels, scale_dtype = 2, 1, torch.float32
+        block: int = 512
+
+        def quantised(self, rows):
+            norm = rows.norm(dim=1)
+            return norm, rows.sign() * (torch.rand_like(rows) * norm.unsqueeze(1) < rows.abs())
+
+    grads = {"w": torch.full((300, 300), 1.0 + 2 * rank), "b": torch.full((300,), 1.0 + 2 * rank)}
+    for trial in range(6):
+        torch.manual_seed(10 * trial + rank)
+        codec = derive(noisy, scale_shared_by=(None, "block")[trial % 2])(512 + 8 * trial)
+        mean = build_mean(codec)(grads)["w"]
+        means = [torch.empty_like(mean) for _ in range(n)]
+        dist.all_gather(means, mean)
+        assert abs(mean.mean() - 2) < 0.2
+        assert torch.equal(*means)
+
+
+@on_ranks(2, is_scheduled=(False, True))
+def test_ranks_that_derive_different_layouts_raise_before_they_send(rank, n, is_scheduled):
+    @dataclass(frozen=True, repr=False)
+    class choosy(by_largest):
+        scale_shared_by = "block"
+        block: int = 64
+
+        def __post_init__(self):
+            if rank and self.block < 64:
+                raise ValueError("block: too short for this rank")
+
+    sync, grads = build_mean((lambda step: choosy()) if is_scheduled else choosy()), [torch.ones(8), torch.ones(8)]
+    with pytest.raises(pc.PtcollectError, match=r"resizable blocks of 64.*fixed blocks of 64"):
+        sync.update(grads, sync.init(grads))
+
+
+# Empty parts.
+
+
+@by_pairs(
+    reducer=(pc.all_to_all_avg, pc.ring_reduce, pc.average, pc.auto_reduce),
+    wrap=(lambda codec: codec, C.rotated),
+    front=([], [pc.error_feedback()], [pc.bucketize(), pc.shard()]),
+    cluster=({}, {"nodes": 2}, {"nodes": 2, "backend": "nccl"}),
+    sharing=("leaf", None),
+)
+def test_a_codec_never_gets_an_empty_part_of_a_tiny_leaf(reducer, wrap, front, cluster, sharing):
+    sync = pc.chain(*front, pc.compress(wrap(derive(per_tensor, scale_shared_by=sharing)())), reducer())
+    result = pc.simulate(sync, [{"bias": torch.tensor([1.0 + rank])} for rank in range(4)], **cluster).trees[0]
+    torch.testing.assert_close(result["bias"], torch.tensor([2.5]), rtol=0.02, atol=0)
+
+
+def test_a_custom_reducer_may_encode_and_decode_an_empty_part():
+    @pc.reducer
+    async def by_parts(x, comm):
+        (peer,) = {0, 1} - {comm.rank}
+        means = []
+        for part in x.tensor_split(2):
+            own = comm.encode(part)
+            received = await comm.exchange(send={peer: own}, recv={peer: len(part)})
+            means.append(comm.decode(own) / 2)
+            comm.accumulate(received[peer], means[-1], alpha=0.5)
+        return torch.cat(means)
+
+    run = pc.simulate(pc.chain(pc.compress(per_tensor()), by_parts()), [torch.tensor([1.0]), torch.tensor([3.0])])
+    torch.testing.assert_close(run.trees[0], torch.tensor([2.0]))
+
+
+# Orders.
+
+
+@on_ranks(2)
+def test_a_function_may_block_in_a_collective_beside_a_leaf_in_pieces(rank, n):
+    @pc.transform(consensus=True, leafwise=True)
+    async def logged(tree, reduce):
+        mean = await reduce(tree)
+        sizes = torch.tensor([float(sum(leaf.numel() for leaf in tree.values()))])
+        total = sizes.clone()
+        dist.all_reduce(total)
+        assert torch.equal(total, n * sizes)  # all ranks are at the same leaf
+        return mean
+
+    model = nn.ParameterList(torch.zeros(size) for size in (100, 10 << 21, 200))
+    model[2].register_hook(lambda _: time.sleep(0.3 * rank))
+    model[0].register_hook(lambda _: time.sleep(1.0 * rank))
+    handle = pc.attach(pc.chain(logged(), pc.average()), model)
+    sum(param.sum() * (1 + 2 * rank) for param in model).backward()
+    handle.remove()
+    assert all(param.grad.eq(2).all() for param in model)
+
+
+async def add_from(peers, x, comm, *, sends):
+    send = dict.fromkeys(peers, comm.encode(x)) if sends else {}
+    received = await comm.exchange(send=send, recv=dict.fromkeys(peers, len(x)))
+    return x + sum(map(comm.decode, received.values()))
+
+
+@pc.reducer(same_peers="on_one_node")
+async def leaders_avg(x, comm):
+    """The ranks of a node take turns as its leader, by the length of the bucket."""
+    if len(comm.nodes) in (1, comm.size):
+        return await add_from(set(range(comm.size)) - {comm.rank}, x, comm, sends=True) / comm.size
+    leaders = {node[len(x) % len(node)] for node in comm.nodes}
+    (leader,) = leaders & set(comm.within_node)
+    if comm.rank != leader:
+        return comm.decode((await comm.exchange(send={leader: comm.encode(x)}, recv={leader: len(x)}))[leader])
+    members = set(comm.within_node) - {leader}
+    total = await add_from(members, x, comm, sends=False)
+    mean = await add_from(leaders - {leader}, total, comm, sends=True) / comm.size
+    await comm.exchange(send=dict.fromkeys(members, comm.encode(mean)), recv={})
+    return mean
+
+
+@on_ranks(4)
+def test_a_reducer_with_the_same_peers_on_one_node_may_rotate_leaders_on_two(rank, n):
+    rng = random.Random(0)
+    model = nn.ParameterList(torch.zeros(rng.randint(200, 250)) for _ in range(60))
+    handle = pc.attach(pc.chain(pc.bucketize("1KiB"), leaders_avg()), model, group=connect_nodes("aabb"))
+    sum(param.sum() * rank for param in model).backward()
+    handle.remove()
+    assert all(param.grad.eq(1.5).all() for param in model)
+
+
+def test_the_rules_of_a_partition_take_turns_on_nccl_beside_such_a_reducer():
+    trees = [{"a": torch.full((6,), 1.0 * rank), "b": torch.full((6,), 2.0 * rank)} for rank in range(4)]
+    sync = pc.partition({"a": pc.ring_reduce(), "b": leaders_avg()})
+    run = pc.simulate(sync, trees, nodes=2, backend="nccl")
+    assert [leaf.unique().item() for leaf in run.trees[0].values()] == [1.5, 3.0]
+
+
+# Plans.
+
+
+def test_plan_works_beside_and_with_a_codec_whose_name_is_a_property():
+    codec = derive(by_largest, name=property(lambda self: f"int{self.bits}x{self.block}"))()
+    tree, options = {"w": torch.zeros(1000)}, {"world": 2, "link": pc.Link(1e9, 1e-3)}
+    assert pc.plan("sqrt8", tree, **options).bytes == pc.simulate("sqrt8", [tree] * 2).bytes[0]
+    fast, slow = (pc.plan(build_mean(codec), tree, **options, codec_speed={"int8x64": rate}) for rate in (1e12, 1e3))
+    assert slow.seconds > fast.seconds + 1
