@@ -120,8 +120,8 @@ def _check_padding(codec: Codec, block: Tensor) -> None:
     harm = ""
     if failure := _describe_failure(codec, torch.zeros_like(block)):
         harm = f"fails on a block of zeros ({failure})"
-    elif _loses_copies(codec, block):
-        harm = "decodes a block of equal values to zeros, at least in part"
+    elif _loses_copies(codec, block) or _loses_copies(codec, block / 1000):  # a floor under the scale can save one
+        harm = "loses elements of a block of equal values"
     if harm:
         warn_caller(
             f'{codec!r} declares scale_shared_by = "block", but {harm}. The padding of a small leaf forms such '
@@ -135,11 +135,12 @@ def _loses_copies(codec: Codec, block: Tensor) -> bool:
     """Return whether the largest element of `block` is sent, but not if padding repeats it for a whole block."""
     if codec.draws:  # an unbiased codec drops elements at random
         return False
-    largest = int(block.abs().argmax())
+    index = int(block.abs().argmax())
+    largest = float(block[index])
     with suppress(Exception):  # the codec may require other sizes
-        is_sent = bool(round_trip(codec, block)[largest])
-        copies = round_trip(codec, torch.full_like(block, float(block[largest])))
-        return is_sent and not copies.nan_to_num(0.0, 0.0, 0.0).all()
+        share_in_block = float(round_trip(codec, block)[index]) / largest
+        shares_of_copies = round_trip(codec, torch.full_like(block, largest)) / largest
+        return share_in_block > 0.5 and not shares_of_copies.gt(0.1).all()
     return False
 
 

@@ -84,8 +84,9 @@ def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(back
     assert run.bytes[0] == 4 * codec.wire_bytes(110)
 
 
-def test_check_pipeline_says_that_padding_harms_a_scale_from_the_spread():
-    codec = derive(by_spread, scale_shared_by="block")("deviation or one")
+@pytest.mark.parametrize("spread", [name for name in SPREADS if name != "deviation or magnitude"])
+def test_check_pipeline_says_that_padding_harms_a_scale_from_the_spread(spread):
+    codec = derive(by_spread, scale_shared_by="block")(spread)
     with pytest.warns(RuntimeWarning, match="by_spread.*block of equal values.*scale_shared_by = None"):
         check_pipeline(pc.chain(pc.bucketize(), pc.compress(codec), pc.average()), steps=1)
 

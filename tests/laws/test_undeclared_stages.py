@@ -304,6 +304,6 @@ def test_the_rules_of_a_partition_take_turns_on_nccl_beside_such_a_reducer():
 def test_plan_works_beside_and_with_a_codec_whose_name_is_a_property():
     codec = derive(by_largest, name=property(lambda self: f"int{self.bits}x{self.block}"))()
     tree, options = {"w": torch.zeros(1000)}, {"world": 2, "link": pc.Link(1e9, 1e-3)}
-    assert pc.plan("sqrt8", tree, **options).bytes == pc.simulate("sqrt8", [tree] * 2).bytes[0]
+    assert pc.plan("sqrt8", tree, **options).bytes == pc.simulate("sqrt8", [tree] * 2).bytes
     fast, slow = (pc.plan(build_mean(codec), tree, **options, codec_speed={"int8x64": rate}) for rate in (1e12, 1e3))
     assert slow.seconds > fast.seconds + 1
