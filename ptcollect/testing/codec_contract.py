@@ -38,7 +38,8 @@ def check_codec_contracts(trial: Trial) -> None:
                 _check_quantised(trial, codec, rows)
             if _describe_failure(codec, rows[:2].flatten()):
                 continue  # it may require other sizes or another device; otherwise the laws report the error
-            _check_input_is_kept(trial, codec, rows[:2].flatten())
+            if codec is outer:  # a built-in wrapper passes a temporary tensor
+                _check_input_is_kept(trial, codec, rows[:2].flatten())
             _check_lengths(codec, rows[:2].flatten())
             if codec.scale_shared_by == "block":
                 _check_padding(codec, rows[0])
@@ -48,9 +49,9 @@ def _check_quantised(trial: Trial, codec: BlockCodec, rows: Tensor) -> None:
     # Narrow scales fail at some magnitudes, and scales from a mean or a deviation fail beside an outlier.
     rows = rows * torch.logspace(-7, 2, len(rows), dtype=rows.dtype, device=rows.device).unsqueeze(1)
     rows[::2, 0] *= 100
-    shape = tuple(rows.shape)
+    shape, copy = tuple(rows.shape), rows.clone()
     try:
-        scales, codes = codec.drawn(rows, KEY.generator(rows.device)) if codec.draws else codec.quantised(rows)
+        scales, codes = codec.drawn(copy, KEY.generator(rows.device)) if codec.draws else codec.quantised(copy)
     except Exception:  # as above, the laws report it
         return
     trial.require(
@@ -61,23 +62,25 @@ def _check_quantised(trial: Trial, codec: BlockCodec, rows: Tensor) -> None:
     )
     if codes.shape != shape:
         return
-    is_decoded = scales.flatten().to(codec.scale_dtype).float().ne(0).expand(len(rows))
-    codes = codes[is_decoded].cpu().double().nan_to_num().trunc()
-    if not codes.numel():
-        return
-    low, high, half = float(codes.min()), float(codes.max()), 2 ** (codec.bits - 1)
-    if type(codec).numbers is BlockCodec.numbers:
-        offset = 2 * half * round((low + high) / (4 * half))  # `int8` leaves a constant in the bits that are not stored
-        fits = -half <= low - offset and high - offset < half
-    else:  # an override can unwrap any range of 2**bits codes
-        fits = high - low < 2 * half
-    if not fits:
+    steps = scales.reshape(-1, 1).to(codec.scale_dtype).cpu().double() * codec.unit
+    codes = codes.cpu().double().nan_to_num().trunc() * (steps != 0)  # any code is right under a scale of zero
+    if _wraps_around(codec, rows.cpu().double(), steps, codes):
+        low, high, half = float(codes.min()), float(codes.max()), 2 ** (codec.bits - 1)
         warn_caller(
             f"{codec!r} gives codes from {low:.0f} to {high:.0f}, but bits = {codec.bits} stores only {-half} to "
             f"{half - 1}, so the others wrap around and decode to wrong values; clamp the codes, and round a narrow "
             "scale up. For unsigned codes, mask them in `numbers`",
             RuntimeWarning,
         )
+
+
+def _wraps_around(codec: BlockCodec, rows: Tensor, steps: Tensor, codes: Tensor) -> bool:
+    """Return whether storing only the lowest bits of `codes` does harm. Some codecs, such as `int8`, rely on it."""
+    count = 2**codec.bits
+    if type(codec).numbers is not BlockCodec.numbers:  # an override can unwrap any `count` consecutive codes
+        return bool((codes.amax(1) - codes.amin(1)).max() >= count)
+    stored = (codes + count // 2) % count - count // 2
+    return bool(((stored * steps - rows).abs() > (codes * steps - rows).abs()).any())
 
 
 def _check_input_is_kept(trial: Trial, codec: Codec, x: Tensor) -> None:

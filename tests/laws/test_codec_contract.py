@@ -86,6 +86,15 @@ def test_a_quantised_that_works_in_place_is_named():
         check(vary(quantised=quantised), pc.error_feedback())
     with pytest.warns(RuntimeWarning, match=text):
         check(vary(quantised=quantised))
+    check(pc.codecs.rotated(vary(quantised=quantised)), pc.error_feedback())  # it gets a temporary tensor
+
+
+def test_signed_codes_may_be_given_in_twos_complement():
+    def quantised(self, rows):
+        scale = rows.abs().amax(1) / 7
+        return scale, divide_rows(rows, scale).round().nan_to_num().long() & 15
+
+    check(vary(bits=4, levels=7, quantised=quantised))
 
 
 def encode_whole_blocks(self, x, key):

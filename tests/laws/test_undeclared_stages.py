@@ -4,13 +4,16 @@ import random
 import time
 import warnings
 from dataclasses import dataclass
+from unittest import mock
 
+import cloudpickle
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.stages.comm import pieces
 from tests.laws.test_scale_declarations import SETTINGS
 from tests.laws.test_separate_scales import Net, assert_independent, draw
 from tests.support.combinations import by_pairs
@@ -46,6 +49,34 @@ def test_only_the_users_classes_pass_on_a_declaration(base):
     assert undeclared.scale_shared_by is None
     assert derive(derive(base, scale_shared_by="block")).scale_shared_by == "block"
     assert type("mixed", (undeclared, mixin), {}).scale_shared_by == "leaf"
+
+
+def test_a_declaration_may_be_assigned_to_a_base_class_later():
+    base = derive(by_largest)
+    subclass = derive(base)
+    base.scale_shared_by = "block"
+    trees = [[torch.ones(70), torch.full((5,), 1e-6)]] * 2
+    torch.testing.assert_close(pc.simulate(build_mean(subclass()), trees).trees, trees, rtol=1e-5, atol=0)
+
+
+@pytest.mark.parametrize("base", [C.BlockCodec, type(C.sqrt4()), by_largest])
+@pytest.mark.parametrize("members", [{}, {"scale_shared_by": "block"}, {"scale_shared_by": None}], ids=str)
+def test_cloudpickle_keeps_what_a_class_declares(base, members):
+    kind = derive(base, __module__="__main__", **members)
+    data = cloudpickle.dumps(kind)
+    cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.clear()  # or it would find the class in this process
+    loaded = cloudpickle.loads(data)
+    assert loaded is not kind
+    assert loaded.scale_shared_by == members.get("scale_shared_by")
+    assert object.__new__(loaded)._is_undeclared == (not members)
+
+
+@pytest.mark.parametrize(("overrides", "messages"), [(False, 2), (True, 1)])
+def test_none_allows_pieces_only_if_they_cannot_change_a_value(overrides, messages):
+    members = {"encode": lambda self, x, key: by_largest.encode(self, x / x.max(), key)} if overrides else {}
+    sync = pc.chain(pc.compress(derive(by_largest, scale_shared_by=None, **members)()), pc.all_gather_avg())
+    with mock.patch.object(pieces, "PIECE", 1 << 19):
+        assert pc.simulate(sync, [torch.ones(1 << 20)] * 2).messages[0] == messages
 
 
 @pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int8"])
