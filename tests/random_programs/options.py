@@ -445,6 +445,7 @@ def avoid_overflow(program):
         program.weights and gets_true_values,
         CODEC_ERRORS.get(program.codec, math.inf) > 0.01,
         program.map == "low_rank",
+        program.feedback == "leaky",  # `keep` adds a part of each result to the next, which can exceed 65504
         program.scale == 0.5,
         program.reducer == "sum" and program.is_stateful,
     )
