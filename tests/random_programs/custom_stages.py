@@ -1,11 +1,16 @@
 """Custom transforms, reducers and codecs that use only public names. Each leaves the mean unchanged."""
 
 import zlib
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 import torch
 
 import ptcollect as pc
+from tests.random_programs.custom_codecs import six_bits
+
+BARRIER = ContextVar("barrier", default=lambda label: None)
+"""The collective of `blocking`. Only the timing test sets one, because `simulate` runs all ranks in one thread."""
 
 
 def negate(tree):
@@ -44,6 +49,17 @@ async def checksummed(tree, reduce, context):
     total = await context.all_reduce(torch.tensor([float(checksum)]))
     factor = total[0] / (checksum * context.size)
     return {path: (mean * factor).to(mean.dtype) for path, mean in (await reduce(tree)).items()}
+
+
+@pc.transform(consensus=True, leafwise=True)
+async def blocking(tree, reduce, *, when="after"):
+    """Block in a collective that the engine does not see, as a function that calls `torch.distributed` does."""
+    if when in ("before", "both"):
+        BARRIER.get()(f"before {list(tree)}")
+    means = await reduce(tree)
+    if when in ("after", "both"):
+        BARRIER.get()(f"after {list(tree)}")
+    return means
 
 
 class transposed(pc.Transform):
@@ -105,43 +121,56 @@ async def root_avg(x, comm):
     return comm.decode(packet)
 
 
-@dataclass(frozen=True, repr=False)
-class six_bits(pc.codecs.BlockCodec):
-    """Integers from -31 to 31 times a scale."""
+@pc.reducer(same_peers="on_one_node", transpose="self")
+async def leaders_avg(x, comm, *, equal_requests=False):
+    """Average on a leader in each node, and then on one of the leaders. They rotate with the length of `x`.
 
-    bits = 6
-    levels = 31
-    block: int = 32
+    The leaders make more requests than the other ranks, unless `equal_requests` adds empty ones.
+    """
+    if len(comm.nodes) == 1:
+        return await average_part(x, comm, 0, 0)
+    nodes = {node[len(x) % len(node)]: node for node in comm.nodes}
+    leader = next(rank for rank in nodes if rank in comm.within_node)
+    if comm.rank != leader:
+        return comm.decode(await ask_for_mean(leader, comm.encode(x), comm, 3 if equal_requests else 0))
+    members = [rank for rank in comm.within_node if rank != leader]
+    packets = await comm.exchange(send={}, recv=dict.fromkeys(members, len(x)))
+    node_mean = sum(part / len(nodes[leader]) for part in (x, *(comm.decode(packets[rank]) for rank in members)))
+    packet = await average_leaders(node_mean, comm, nodes, equal_requests)
+    await comm.exchange(send=dict.fromkeys(members, packet), recv={})
+    return comm.decode(packet)
 
-    def quantised(self, rows):
-        scale = rows.abs().amax(1) / self.levels
-        return scale, (rows / scale.clamp(min=1e-30).unsqueeze(1)).round()
+
+async def average_leaders(node_mean, comm, nodes, equal_requests):
+    """Return the packet of the mean over all ranks. `nodes` has the ranks of each leader."""
+    root = list(nodes)[len(node_mean) % len(nodes)]
+    if comm.rank != root:
+        packet = comm.encode(node_mean, scale=1 / len(nodes[comm.rank]))
+        return await ask_for_mean(root, packet, comm, 1 if equal_requests else 0)
+    others = [rank for rank in nodes if rank != root]
+    packets = await comm.exchange(send={}, recv=dict.fromkeys(others, len(node_mean)))
+    means = {root: node_mean} | {rank: comm.decode(packets[rank]) for rank in others}
+    mean = sum(means[rank] * (len(nodes[rank]) / comm.size) for rank in nodes)
+    packet = comm.encode(mean, scale=1 / comm.size)
+    await comm.exchange(send=dict.fromkeys(others, packet), recv={})
+    return packet
+
+
+async def ask_for_mean(leader, packet, comm, rounds):
+    """Send `packet` to `leader`, and return its answer from `rounds` requests later."""
+    send, receive = {leader: packet}, {leader: packet.numel}
+    for _ in range(rounds):
+        await comm.exchange(send=send, recv={})
+        send = {}
+    return (await comm.exchange(send=send, recv=receive))[leader]
 
 
 @dataclass(frozen=True, repr=False)
 class fixed_six_bits(pc.codecs.BlockCodec):
-    """The same in a format whose blocks have a fixed size."""
+    """`six_bits` in a format whose blocks have a fixed size."""
 
+    scale_shared_by = "block"
     bits = 6
     levels = 31
     block = 32
     quantised = six_bits.quantised
-
-
-@dataclass(frozen=True, repr=False)
-class two_bytes(pc.Codec):
-    """The bytes of bfloat16."""
-
-    def wire_bytes(self, numel):
-        return 2 * numel
-
-    def encode(self, x, key):
-        return x.to(torch.bfloat16).view(torch.uint8)
-
-    def decode(self, packet, numel, dtype):
-        return packet.view(torch.bfloat16).to(dtype)
-
-
-@dataclass(frozen=True, repr=False)
-class declared_two_bytes(two_bytes):
-    scale_shared_by = "none"

@@ -34,9 +34,9 @@ def draw_rows(program, leaf, generator):
     uniform = torch.rand(program.world_size, *leaf.shape, *parts, generator=generator, dtype=torch.float64)
     is_integer = leaf.dtype == torch.int64
     magnitude = 1000 if is_integer else leaf.magnitude
-    if program.values != "near 65504":
+    if program.values not in ("near 65504", "positive"):
         rows = (2 * uniform - 1) * magnitude
-    elif program.reducer == "sum":
+    elif program.values == "near 65504" and program.reducer == "sum":
         rows = balance_signs(program, (0.7 + 0.3 * uniform) * magnitude)
     else:
         rows = (0.7 + 0.3 * uniform) * magnitude

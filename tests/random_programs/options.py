@@ -18,10 +18,21 @@ ODD_SHAPES = ((257,), (13, 9), (7, 5, 3), (3,))  # they end within a block
 EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapped without an error
 CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed", "declared class")
 COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
-CUSTOM_REDUCERS = ("gathered", "same peers", "forked", "nested forks", "through root", *COPIED_REDUCERS)
-CUSTOM_CODECS = ("custom block", "custom plain", "copied sqrt8", "fixed block", "leaf scale", "no scale", "long block")
+UNPADDED_REDUCERS = ("gathered", "forked", "nested forks")  # they declare nothing
+LEADER_REDUCERS = ("leaders", "leaders in step")  # only in the second do all ranks make equally many requests
+CUSTOM_REDUCERS = (*UNPADDED_REDUCERS, "same peers", "through root", *LEADER_REDUCERS, *COPIED_REDUCERS)
+NOISY_CODECS = ("noisy", "qsgd")  # each rank has its own generator
+UNPADDED_CODECS = ("selecting", "no zeros")  # padding would break them, so they must not declare "block"
+# The option "declaration" applies to these.
+BLOCK_CODECS = ("custom block", "long block", "sqrt4 subclass", *NOISY_CODECS, *UNPADDED_CODECS)
+CUSTOM_CODECS = (
+    *BLOCK_CODECS,
+    *("custom plain", "copied sqrt8", "fixed block", "leaf scale", "unguarded leaf", "no scale"),
+    *("bf16 subclass", "named"),
+)
 SHORT_BLOCK_CODECS = ("sqrt4", "custom block", "fixed block")  # 32 elements
 SMALL_TAIL = 1e-4  # the factor on all but the first elements of a leaf with a "large start"
+LONG_RUN = 16  # steps, in which error feedback gets every element through a codec that selects a quarter
 MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
 DIRECT_CALLS = ("simulate", "call", "donate")
 
@@ -40,7 +51,13 @@ CODEC_ERRORS = {
     "copied sqrt8": 1 / 127,
     "fixed block": 1 / 50,
     "leaf scale": 1 / 254,
+    "unguarded leaf": 1 / 254,
     "no scale": 2**-8,
+    "sqrt4 subclass": 1 / 7,
+    "bf16 subclass": 1 / 16 + 2**-8,
+    "noisy": 1 / 27,
+    "no zeros": 1 / 50,
+    "named": 1 / 50,
 }
 
 # Whole pipelines, as `parse` reads them, and the options that describe them to the rules and the oracle.
@@ -71,7 +88,7 @@ OPTIONS = {
     "dtypes": ((F32,), (F32,), (F32,), (BF16,), (BF16,), (F16,), (F16,), (F32, F16), (F32, BF16), (F32, F64, C64, INT)),
     "layouts": ("contiguous", "mixed"),
     "step_count": (1,),  # a pipeline with state gets at least the steps that it needs to use it
-    "values": ("unit", "small", "near 65504", "near 65504", "large start"),
+    "values": ("unit", "small", "near 65504", "near 65504", "large start", "positive"),
     "weights": (None, None, None, "unequal", "one rank idle", "one rank has all"),
     "scale": (None, None, None, 1.0, 1024.0, 1024.0, 65536.0, 65536.0, 1000.0, 0.5),
     "missing": (None, None, "on some ranks", "on all ranks"),
@@ -80,7 +97,11 @@ OPTIONS = {
     "feedback": (None,) * 5 + ("default",) * 4 + ("leaky", "bf16"),
     "buckets": (None, 1024, "8MiB", "8MiB"),
     "shard": (None, None, None, None, "nodes", "nodes", "codec outside", "mesh"),
-    "codec": (None,) * 8 + ("bf16", "fp16", "int8", "sqrt8") * 2 + ("sqrt4", "int4", "sign", "topk", *CUSTOM_CODECS),
+    "codec": (None,) * 12
+    + ("bf16", "fp16", "int8", "sqrt8") * 3
+    + ("sqrt4", "int4", "sign", "topk") * 2
+    + CUSTOM_CODECS,
+    "declaration": ("block", "block", "None", "missing", "missing"),  # the codec's `scale_shared_by`
     "reducer": ("average",) * 7
     + ("ring", "all_to_all") * 3
     + ("all_gather", "native", "auto", "halves", "sum", "senders", *CUSTOM_REDUCERS),
@@ -88,6 +109,8 @@ OPTIONS = {
     "resize": (None, 1, 5),  # the world size to which the last state is converted
     "thresholds": ("real", "tiny"),
     "extra_count": (0, 0, 0, 1, 1, 1, 2),
+    "link": (False,) * 7 + (True,),  # whether `simulate` keeps time, which changes the order of the ranks
+    "blocks": (None,),  # when a function blocks in a collective of its own; only the timing test varies it
     # Only programs on real ranks vary these.
     "adapter": ("simulate",),
     "shared_memory": (False,),
@@ -104,7 +127,7 @@ EXTRAS = {
     "outer": ("momentum", "momentum", *CUSTOM_TRANSFORMS),
     "map": ("tiles", "linear", "linear", "low_rank"),
     "inner": ("scale", "clamp", "tiles", "linear", "upcast"),  # between `bucketize` and the reducer
-    "route": ("partition", "server", "piecewise"),
+    "route": ("partition", "nested", "server", "piecewise"),
     "after": ("scale", "clamp", "norm"),
 }
 
@@ -161,7 +184,7 @@ THEMES = {
         "inner": AllBut(),
         "extra_count": [0],
     },
-    "routes": {"world": AllBut("a"), "route": ["partition", "server", "server"], "leaf_count": AllBut(1, 2)},
+    "routes": {"world": AllBut("a"), "route": AllBut("piecewise"), "leaf_count": AllBut(1, 2)},
     "sums on nodes": {
         **PLAIN,
         "world": ["aaabbb", "aabbcc"],
@@ -179,6 +202,17 @@ THEMES = {
         "leaf_count": [3, 5],
         "feedback": [None],
     },
+    "long runs": {
+        **PLAIN,
+        "world": ["aa", "ab", "aaa"],
+        "reducer": ["all_gather", "same peers", "gathered"],  # each encodes once, which `LONG_RUN` relies on
+        "values": ["positive"],
+        "codec": ["selecting", "sign", "noisy", "bf16 subclass"],
+        "feedback": ["default"],
+        "buckets": AllBut(None),
+        "leaf_count": [2, 3],
+        "shard": [None],
+    },
     "join": {
         **PLAIN,
         "join": [True],
@@ -191,6 +225,8 @@ THEMES = {
     "recipes": {"world": AllBut("a"), "recipe": AllBut(None)},
     "custom transforms": {"world": AllBut("a"), "recipe": [None], "outer": CUSTOM_TRANSFORMS, "extra_count": [0, 1]},
     "custom reducers": {"world": AllBut("a"), "recipe": [None], "reducer": CUSTOM_REDUCERS},
+    "blocking": {"recipe": [None], "blocks": AllBut(None), "codec": [None, "bf16"], "thresholds": ["tiny"]},
+    "custom codecs": {"world": AllBut("a"), "recipe": [None], "codec": CUSTOM_CODECS, "leaf_count": AllBut(1)},
 }
 
 # With these, a few hundred elements take the paths of leaves with millions.
@@ -202,6 +238,7 @@ TINY_THRESHOLDS = {
     "ptcollect.adapters.watch.step_state": {"SMALL_MODEL": 0},
 }
 EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used", ".*gets flat parts of each node")
+UNDECLARED_WARNING = "several leaves share a scale of"
 
 
 class Leaf(NamedTuple):
@@ -245,10 +282,13 @@ class Program:
     buckets: int | str | None
     shard: str | None
     codec: str | None
+    declaration: str | None
     reducer: str
     check: str
     thresholds: str
     extra_count: int
+    link: bool
+    blocks: str | None
     adapter: str
     shared_memory: bool
     micro_batches: int
@@ -282,7 +322,7 @@ class Program:
     @property
     def magnitude(self):
         """The bound on all gradients, as the pipeline gets them."""
-        return {"unit": 1.0, "small": 0.01, "near 65504": 56000.0, "large start": 100.0}[self.values]
+        return {"unit": 1.0, "positive": 1.0, "small": 0.01, "near 65504": 56000.0, "large start": 100.0}[self.values]
 
     @property
     def clip_limit(self):
@@ -333,7 +373,8 @@ def draw_leaf(rng, program, index):
         shapes = [shape for shape in shapes if math.prod(shape) > 3]
         dtypes = [dtype for dtype in dtypes if dtype != INT]
     layouts = ("contiguous", "permuted", "permuted", "gaps") if program.layouts == "mixed" else ("contiguous",)
-    magnitude = program.magnitude * rng.choice((1, 1, 1 / 64))
+    factors = (1,) if program.values == "positive" else (1, 1, 1 / 64)  # no leaf is then rounded to zero
+    magnitude = program.magnitude * rng.choice(factors)
     return Leaf(rng.choice(shapes), rng.choice(dtypes), rng.choice(layouts), magnitude)
 
 
@@ -379,8 +420,8 @@ def describe_recipe(program):
         program.recipe = None
     if program.recipe is None:
         return
-    plain = dict.fromkeys(("outer", "feedback", "map", "inner", "shard", "codec", "route")) | {"reducer": "average"}
-    vars(program).update(plain | RECIPES[program.recipe])
+    plain = dict.fromkeys(("outer", "feedback", "map", "inner", "shard", "codec", "route", "blocks"))
+    vars(program).update(plain | {"reducer": "average"} | RECIPES[program.recipe])
     if program.shard == "mesh" and program.world not in MESH_WORLDS:
         program.world = "aabb"
 
@@ -388,6 +429,11 @@ def describe_recipe(program):
 def fit_reducer(program):
     if program.reducer == "halves":
         program.feedback = program.map = program.inner = program.shard = program.outer = program.route = None
+        program.blocks = None
+    if program.reducer == "leaders" and program.backend == "nccl":  # which could swap the messages of two leaves
+        program.reducer = "leaders in step"
+    if program.reducer in ("through root", "leaders") or program.route == "server":
+        program.blocks = None  # with unequal numbers of requests, the ranks could finish their leaves in other orders
     if program.reducer == "sum" and program.route == "server":
         program.route = "partition"
     if program.reducer == "native":
@@ -428,6 +474,37 @@ def fit_stages(program):
         program.shard = "nodes"
 
 
+def fit_codec(program):
+    if program.codec == "bf16 subclass":
+        program.declaration = "missing"
+    elif program.codec not in BLOCK_CODECS:
+        program.declaration = None
+    elif program.codec in UNPADDED_CODECS and program.declaration == "block":
+        program.declaration = "missing"
+    if program.codec in NOISY_CODECS and program.shard == "codec outside":
+        program.shard = "nodes"  # all nodes would encode the same mean, which needs a codec that is pure
+    if program.codec == "qsgd":  # each encoding enlarges the values, which would overflow residuals and float16
+        program.feedback = None
+        program.dtypes = tuple(BF16 if dtype == F16 else dtype for dtype in program.dtypes)
+    if program.codec == "no zeros":
+        avoid_zeros(program)
+
+
+def avoid_zeros(program):
+    """Remove the options with which a right engine sends zeros: for absent values, or to cut a leaf evenly."""
+    program.values = "positive"  # so that no sum cancels
+    program.missing = program.shard = None
+    program.nan = program.extra_pass = program.join = False
+    if program.weights:
+        program.weights = "unequal"
+    if program.map in ("tiles", "low_rank"):
+        program.map = "linear"
+    if program.inner == "tiles":
+        program.inner = "linear"
+    if program.reducer == "halves":
+        program.reducer = "all_to_all"
+
+
 def drop_integers(program):
     """Integers cannot be scaled, and have no gradient."""
     is_scaled = any((program.weights, program.before, program.inner, program.after))
@@ -439,7 +516,7 @@ def drop_integers(program):
 
 def avoid_overflow(program):
     """See "Overflow" and "Weighted means" in docs/limits.md."""
-    has_custom_transform = program.outer in CUSTOM_TRANSFORMS or program.inner == "upcast"
+    has_custom_transform = program.outer in CUSTOM_TRANSFORMS or program.inner == "upcast" or program.blocks
     gets_true_values = program.is_stateful or (has_custom_transform and program.scale is None)
     reasons = (
         program.weights and gets_true_values,
@@ -456,14 +533,18 @@ def avoid_overflow(program):
 def add_steps(program):
     if program.is_stateful:
         program.step_count = max(program.step_count, 3 if program.route == "piecewise" else 2)
+    if program.has_theme("long runs"):
+        program.step_count = LONG_RUN
 
 
-RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, drop_integers, avoid_overflow, add_steps)
+RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, fit_codec, drop_integers, avoid_overflow, add_steps)
 
 
 def may_deadlock(program):
-    """Return whether a reducer with unequal numbers of requests runs beside another reducer."""
-    if program.route == "partition":
+    """Return whether a reducer with unequal numbers of requests runs beside another reducer, or rotates its roles."""
+    if program.reducer == "leaders" and len(set(program.world)) > 1:
+        return True
+    if program.route in ("partition", "nested"):
         return program.reducer == "through root"
     return program.route == "server"
 
@@ -480,6 +561,8 @@ def set_up(program):
         warnings.simplefilter("error")
         for message in EXPECTED_WARNINGS:
             warnings.filterwarnings("ignore", message)
+        if getattr(program, "declaration", None) == "missing":  # only gradient programs have this option
+            warnings.filterwarnings("ignore", UNDECLARED_WARNING, RuntimeWarning)
         if program.thresholds == "tiny":
             for module, values in TINY_THRESHOLDS.items():
                 stack.enter_context(mock.patch.multiple(importlib.import_module(module), **values))

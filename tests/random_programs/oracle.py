@@ -9,7 +9,7 @@ import math
 import torch
 
 from tests.random_programs.laws import check_agreement, check_shapes
-from tests.random_programs.options import CODEC_ERRORS, F16, INT, SMALL_TAIL
+from tests.random_programs.options import CODEC_ERRORS, F16, INT, LONG_RUN, SMALL_TAIL, UNPADDED_REDUCERS
 from tests.random_programs.pipelines import BETA, LEAKY
 
 
@@ -20,6 +20,7 @@ class Oracle:
         self.momenta = {}
         self.peaks = {}  # the largest term of each leaf's sum
         self.residuals = {}  # summed over the ranks
+        self.has_moved = {}  # for each element, whether a result was other than zero
 
     def check_step(self, step, inputs, results, states=None):
         """Check the `results` of all ranks for their `inputs`, and the residuals if their `states` are given."""
@@ -37,6 +38,8 @@ class Oracle:
         if self.program.after in (None, "scale"):  # other maps cannot be inverted
             self.check_conservation(totals, outputs, residuals)
         self.residuals = residuals
+        if self.program.has_theme("long runs"):
+            self.check_progress(outputs)
 
     @property
     def divisor(self):
@@ -49,7 +52,7 @@ class Oracle:
     def takes_plain_route(self, path):
         if self.program.route == "partition":
             return path == "p1"
-        if self.program.route == "server":
+        if self.program.route in ("server", "nested"):
             return path in ("p1", "p3")
         return self.program.route == "piecewise" and self.step_index == 0
 
@@ -131,7 +134,19 @@ class Oracle:
         """Return whether a block of the codec may hold elements of several leaves."""
         if self.program.codec is None:
             return False
-        return self.program.reducer in ("gathered", "forked", "nested forks")  # undeclared, so they get no padding
+        return self.program.reducer in UNPADDED_REDUCERS or self.program.declaration in ("None", "missing")
+
+    def check_progress(self, outputs):
+        """Under error feedback, no element is withheld for ever.
+
+        All gradients are between 0.7 and 1. An element that was never sent has reached 0.7 t in step t. To displace it,
+        a quarter of its block must be larger, and by step 11 that adds up to more than the block has received.
+        """
+        for path, output in outputs.items():
+            self.has_moved[path] = (output != 0) | self.has_moved.get(path, False)
+            if self.step_index == LONG_RUN - 1:
+                count = int((~self.has_moved[path]).sum())
+                assert not count, f"{path}: {count} of {len(output)} elements got no gradient in {LONG_RUN} steps"
 
     def bound_clipped_errors(self, means, bounds):
         """Return the bounds after a clip by the global norm, whose factor the errors of all leaves change."""

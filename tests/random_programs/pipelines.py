@@ -1,26 +1,37 @@
 """Builds the pipeline that a program's options describe."""
 
 import re
+import zlib
 from functools import partial
 
 import torch
 
 import ptcollect as pc
-from tests.random_programs import custom_stages
+from tests.random_programs import custom_codecs, custom_stages
+from tests.random_programs.options import NOISY_CODECS
 from tests.support.copied_stages import copy_stage, leaf_scale
 
 BETA = 0.5
 LEAKY = {"decay": 0.75, "mix": 0.5, "keep": 0.25}
 FEEDBACK_OPTIONS = {"default": {}, "leaky": LEAKY, "bf16": {"store": "bf16"}}
 CUSTOM_CODECS = {
-    "custom block": custom_stages.six_bits(),
-    "long block": custom_stages.six_bits(10**6),
-    "custom plain": custom_stages.two_bytes(),
-    "copied sqrt8": copy_stage("sqrt8")(),
-    "fixed block": custom_stages.fixed_six_bits(),
-    "leaf scale": leaf_scale(),
-    "no scale": custom_stages.declared_two_bytes(),
+    "custom block": custom_codecs.six_bits,
+    "long block": custom_codecs.six_bits,
+    "sqrt4 subclass": custom_codecs.negated_sqrt4,
+    "noisy": custom_codecs.noisy_six_bits,
+    "qsgd": custom_codecs.qsgd,
+    "selecting": custom_codecs.largest_quarter,
+    "no zeros": custom_codecs.without_zeros,
+    "custom plain": custom_codecs.two_bytes,
+    "copied sqrt8": custom_codecs.copied_sqrt8,
+    "fixed block": custom_stages.fixed_six_bits,
+    "leaf scale": leaf_scale,
+    "unguarded leaf": custom_codecs.unguarded_leaf_scale,
+    "no scale": custom_codecs.declare(custom_codecs.two_bytes, "none"),
+    "bf16 subclass": custom_codecs.thresholded_bf16,
+    "named": custom_codecs.named_by_property,
 }
+DECLARATIONS = {"block": "block", "None": None}
 REDUCERS = {
     "average": pc.average,
     "ring": pc.ring_reduce,
@@ -36,17 +47,22 @@ REDUCERS = {
     "forked": partial(custom_stages.gathered_avg, fork_depth=1),
     "nested forks": partial(custom_stages.gathered_avg, fork_depth=2),
     "through root": custom_stages.root_avg,
+    "leaders": custom_stages.leaders_avg,
+    "leaders in step": partial(custom_stages.leaders_avg, equal_requests=True),
     "copied ring": copy_stage("ring_reduce"),
     "copied all_to_all": copy_stage("all_to_all_avg"),
     "copied average": copy_stage("average"),
 }
 
 
-def build_pipeline(program):
-    sender = build_recipe(program) if program.recipe else build_sender(program)
+def build_pipeline(program, rank=0):
+    """Return new stages for `rank`. Only their generators depend on the rank."""
+    sender = build_recipe(program) if program.recipe else build_sender(program, rank)
     plain = pc.ring_reduce("sum" if program.reducer == "sum" else "mean")
     if program.route == "partition":
         sender = pc.partition({"p1": plain, "*": sender})
+    elif program.route == "nested":
+        sender = pc.partition({"p1": plain, "*": pc.partition({"p3": plain, "*": sender})})
     elif program.route == "server":
         sender = pc.partition({"p[!13]": sender, "*": custom_stages.root_avg()})
     elif program.route == "piecewise":
@@ -66,8 +82,10 @@ def build_recipe(program):
     return pc.parse(text.replace("bucketize(chunk", f"bucketize({program.buckets!r}, chunk"))
 
 
-def build_sender(program):
+def build_sender(program, rank):
     stages = [build_stage(program, program.outer)]
+    if program.blocks:
+        stages.append(custom_stages.blocking(when=program.blocks))
     if program.feedback:
         stages.append(pc.error_feedback(**FEEDBACK_OPTIONS[program.feedback]))
     stages.append(build_stage(program, program.map))
@@ -77,10 +95,22 @@ def build_sender(program):
     if program.shard in ("nodes", "mesh"):
         stages.append(pc.shard("local" if program.axes else None))
     if program.codec:
-        stages.append(pc.compress(CUSTOM_CODECS.get(program.codec, program.codec)))
+        stages.append(pc.compress(build_codec(program, rank)))
     if program.shard == "codec outside":
         stages.append(pc.shard())
     return pc.chain(*stages, REDUCERS[program.reducer](axis="node" if program.axes else None))
+
+
+def build_codec(program, rank):
+    """Return a custom codec, or the name of a built-in one."""
+    if program.codec not in CUSTOM_CODECS:
+        return program.codec
+    kind = CUSTOM_CODECS[program.codec]
+    if program.declaration in DECLARATIONS:
+        kind = custom_codecs.declare(kind, DECLARATIONS[program.declaration])
+    if program.codec in NOISY_CODECS:
+        return kind(generator=torch.Generator().manual_seed(zlib.crc32(f"{program.name} {rank}".encode())))
+    return kind(10**6) if program.codec == "long block" else kind()
 
 
 def build_stage(program, kind):

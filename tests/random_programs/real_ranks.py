@@ -12,7 +12,7 @@ import ptcollect as pc
 from tests.random_programs import simulated
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.laws import check_purity, check_strides, have_same_bits
-from tests.random_programs.options import DIRECT_CALLS, OPTIONS, draw_program, may_deadlock, set_up
+from tests.random_programs.options import DIRECT_CALLS, NOISY_CODECS, OPTIONS, draw_program, may_deadlock, set_up
 from tests.random_programs.oracle import Oracle, find_peak, read_residuals
 from tests.random_programs.pipelines import build_pipeline
 from tests.support import ranks
@@ -36,6 +36,7 @@ REAL_OPTIONS = OPTIONS | {
 THEMES = (
     *("any", "overflow", "residuals", "residuals", "unused", "unused"),
     *("widening", "recipes", "custom transforms", "custom reducers", "routes", "join", "extra pass"),
+    "custom codecs",
 )
 
 
@@ -43,6 +44,8 @@ def draw(name):
     program = draw_program(name, REAL_OPTIONS, THEMES)
     if program.route == "server":  # it may deadlock, which real ranks notice only at their timeout
         program.route = "partition"
+    if program.reducer == "leaders":
+        program.reducer = "leaders in step"
     if may_deadlock(program):
         program.route = None
     return program
@@ -52,12 +55,15 @@ def check(program):
     runs = simulated.check(program)
     histories, residuals = zip(*ranks.run(program.world_size, run_rank, {"program": program}), strict=True)
     oracle = Oracle(program)
-    is_bitwise = program.adapter != "bare hook" and program.reducer != "native"  # law 7
+    is_noisy = program.codec in NOISY_CODECS  # in `simulate`, the ranks share one generator
+    is_bitwise = program.adapter != "bare hook" and program.reducer != "native" and not is_noisy  # law 7
     for index, step in enumerate(program.steps):
         results = [history[index] for history in histories]
         oracle.check_step(step, make_gradients(program, step), results)
         if is_bitwise and step.nan_rank is None:
             check_same_bits(results[0], runs[index].trees[0], f"step {index}")
+    if is_noisy:
+        return
     for rank, state in enumerate(runs[-1].states):
         check_same_bits(residuals[rank], read_residuals(state), f"the residual of rank {rank}")
 
@@ -86,7 +92,7 @@ class DirectCalls:
     def __init__(self, program, rank, options):
         self.program, self.rank = program, rank
         self.options = options | {"missing": "zeros", "donate": program.adapter == "donate"}
-        self.pipeline = build_pipeline(program)
+        self.pipeline = build_pipeline(program, rank)
         self.state = self.pipeline.init(make_templates(program))
 
     def run_step(self, step):
@@ -120,7 +126,7 @@ class Training:
 
     def __init__(self, program, rank, options):
         self.program, self.rank, self.options = program, rank, options
-        self.pipeline = build_pipeline(program)
+        self.pipeline = build_pipeline(program, rank)
         self.model = Model(program)
         self.wrapper = self.wrap_in_ddp() if program.adapter in DDP_ADAPTERS else self.model
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)

@@ -11,6 +11,7 @@ from tests.random_programs.pipelines import build_pipeline
 THEMES = (
     *("any", "any", "overflow", "overflow", "residuals", "residuals", "residuals"),
     *("widening", "recipes", "custom transforms", "custom reducers", "routes", "local scales", "sums on nodes"),
+    *("custom codecs", "custom codecs", "long runs"),
 )
 
 
@@ -26,6 +27,7 @@ def check(program):
         "backend": program.backend,
         "nodes": list(program.world),
         "axes": program.axes,
+        "link": pc.Link("1Gbit", latency="1ms") if program.link else None,
         # The adapters find missing gradients without the check.
         "check": program.check if program.adapter == "simulate" else "every_step",
     }

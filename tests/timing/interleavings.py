@@ -18,20 +18,24 @@ from ptcollect.stages.comm import buckets, window
 from ptcollect.stages.pipeline_internals import PipelineInternals
 from tests.random_programs import options as programs
 from tests.random_programs.gradients import make_gradients, make_templates
+from tests.random_programs.oracle import Oracle
 from tests.random_programs.pipelines import build_pipeline
+from tests.timing.blocking_rank import BlockingRank
 from tests.timing.network import Network
 from tests.timing.virtual_rank import CALLERS, VirtualRank
 
 SMALL_SHAPES = ((), (0,), (3,), (7, 5), (12, 16), (60,), (4, 6, 2, 3), (257,), (16, 8))
+LONG_SHAPES = ((3,), (60,), (16, 8), (257,), (32, 18))  # under tiny thresholds, the last is sent in nine pieces
 RARE_WORLDS = ("aaab", "aaabbb", "aabbcc", "aaaaaa")
 # Timing matters only with several ranks and several buckets.
 OPTIONS = programs.OPTIONS | {
     "world": ("aa", "aa", "aa", "ab", "aaa", "aaa", "aab", "aaaa", "aabb", "aabb", "abab") * 3 + RARE_WORLDS,
     "backend": ("gloo", "gloo", "nccl"),
     "leaf_count": (3, 4, 4, 5, 6, 8),
-    "shapes": (SMALL_SHAPES, programs.EQUAL_SHAPES),
+    "shapes": (SMALL_SHAPES, SMALL_SHAPES, programs.EQUAL_SHAPES, programs.EQUAL_SHAPES, LONG_SHAPES),
     "buckets": (None, "512B", "512B", "512B", 1024, "8MiB"),
     "thresholds": ("real", "tiny", "tiny"),
+    "blocks": (None,) * 15 + ("before", "after", "both"),
     "adapter": ("attach",),
 }
 # Only on a flat group with tags can buckets overtake each other, so half of the programs run there.
@@ -51,12 +55,23 @@ ON_NODES = OPTIONS | {
     "buckets": (None, None, "512B"),
     "shard": (None, "nodes", "nodes"),
     "codec": (None, None, "sqrt8"),
-    "reducer": ("average", "average", "average", "all_to_all", "ring", "auto", "through root"),
+    "reducer": (
+        "average",
+        "average",
+        "average",
+        "all_to_all",
+        "ring",
+        "auto",
+        "through root",
+        *programs.LEADER_REDUCERS,
+    ),
 }
 # Each entry has options and the themes to draw from. One that is listed twice is drawn twice as often.
 FAMILIES = (
     *[(OPTIONS, ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers"))]
     * 3,
+    (OPTIONS, ("custom codecs",)),
+    (OVERTAKING, ("custom codecs", "blocking")),
     *[(OVERTAKING, ("any", "widening", "widening", "widening", "recipes", "custom transforms"))] * 5,
     *[(ON_NODES, ("routes", "routes", "any"))] * 2,
 )
@@ -105,35 +120,54 @@ def record_buckets():
 
 def check_program(program):
     """Check several runs of `program`, and return the number of interleavings: one for each call."""
+    with programs.set_up(program), torch.no_grad():
+        pipelines = build_pipelines(program)
+        direct, runs = run_unless_deadlocked(program, pipelines, call_directly), []
+        for index in range(MAX_RUNS):
+            run = run_unless_deadlocked(program, pipelines, partial(run_interleaved, seed=f"{program.name}:{index}"))
+            if run is not None:
+                runs.append(run)
+                check_last_run(program, direct, runs)
+            # Programs whose buckets may overtake each other have the most interleavings that differ.
+            if index + 1 >= MIN_RUNS and not any(run.order is Order.BY_TAG for run in runs):
+                break
+    return len(runs) * len(program.steps)
+
+
+def build_pipelines(program):
+    """Return a pipeline for each rank. Real ranks share no object, and so nothing that the engine stores in one."""
+    return [build_pipeline(program, rank) for rank in range(program.world_size)]
+
+
+def run_unless_deadlocked(program, pipelines, run):
+    """Return ``run(program, pipelines)``, or None after a deadlock that the program itself causes."""
     try:
-        return check_runs(program)
+        return run(program, pipelines)
     except (AssertionError, pc.PipelineError) as error:
-        if programs.is_stated_deadlock(program, error) and deadlocks_without_levels(program):
-            return 0
+        if programs.is_stated_deadlock(program, error) and deadlocks_without_levels(program, run):
+            return None
         raise
 
 
-def deadlocks_without_levels(program):
-    """Return whether the program also deadlocks if the scheduler assumes nothing about the ranks' requests."""
+def deadlocks_without_levels(program, run):
+    """Return whether `run` also deadlocks if the scheduler assumes nothing about the ranks' requests."""
     with mock.patch.object(PipelineInternals, "has_symmetric_requests", False):
         try:
-            check_runs(program)
+            run(program, build_pipelines(program))
         except (AssertionError, pc.PipelineError) as error:
             return programs.is_stated_deadlock(program, error)
     return False
 
 
-def check_runs(program):
-    with programs.set_up(program), torch.no_grad():
-        pipeline = build_pipeline(program)
-        direct, runs = call_directly(program, pipeline), []
-        # Programs whose buckets may overtake each other have the most interleavings that differ.
-        while len(runs) < (MAX_RUNS if any(run.order is Order.BY_TAG for run in runs) else MIN_RUNS):
-            rng = random.Random(f"{program.name}:{len(runs)}")
-            with shrink_window(rng.choice(WINDOWS)):
-                runs.append(run_interleaved(program, pipeline, rng))
-            compare_runs(runs[-1], choose_reference(program, direct, runs))
-    return len(runs) * len(program.steps)
+def check_last_run(program, direct, runs):
+    """Compare the last of `runs` with the direct call, or with the oracle if that call has no bits to compare."""
+    if direct is not None and program.codec not in programs.NOISY_CODECS:
+        compare_runs(runs[-1], choose_reference(program, direct, runs))
+        return
+    oracle = Oracle(program)
+    for step, outputs in zip(program.steps, runs[-1].outputs, strict=True):
+        states, results = zip(*outputs, strict=True)
+        oracle.check_step(step, make_gradients(program, step), results, states)
 
 
 def choose_reference(program, direct, runs):
@@ -142,7 +176,8 @@ def choose_reference(program, direct, runs):
     return next(run for run in runs if run.buckets == runs[-1].buckets) if is_widened else direct
 
 
-def call_directly(program, pipeline):
+def call_directly(program, pipelines):
+    pipeline = pipelines[0]  # `simulate` takes one for all ranks
     options = {"axes": program.axes, "nodes": list(program.world), "backend": program.backend}
     options |= {"loss_scale": program.scale, "missing": "zeros"}
     states, outputs = [pipeline.init(make_templates(program))] * program.world_size, []
@@ -154,14 +189,22 @@ def call_directly(program, pipeline):
     return Run(outputs, found)
 
 
-def run_interleaved(program, pipeline, rng):
+def run_interleaved(program, pipelines, seed):
+    rng = random.Random(seed)
+    with shrink_window(rng.choice(WINDOWS)):
+        return run_steps(program, pipelines, rng)
+
+
+def run_steps(program, pipelines, rng):
     """Run all steps of `program` with one transport and one caller."""
     transport = "nccl" if program.backend == "nccl" else rng.choice(("gloo", "gloo", "sockets"))
     network, caller = Network(transport), rng.choices(CALLERS, (1, 3, 2, 1))[0]
     shape = program.axes or {None: program.world_size}
-    cluster = Cluster("timing", pipeline, shape, list(program.world), program.backend, None)
+    cluster = Cluster("timing", pipelines[0], shape, list(program.world), program.backend, None)
+    make_rank = partial(BlockingRank, entries=[[] for _ in pipelines]) if program.blocks else VirtualRank
     ranks = [
-        VirtualRank(rank, cluster, network, pipeline, make_templates(program), caller) for rank in range(cluster.size)
+        make_rank(rank, cluster, network, pipeline, make_templates(program), caller)
+        for rank, pipeline in enumerate(pipelines)
     ]
     is_certain = caller == "DDP hook" and not program.missing
     check = "every_step" if caller == "direct call" else program.check
@@ -200,10 +243,10 @@ def interleave(ranks, network, rng):
     """Run the ranks' calls to their end, and assert that all of them get there."""
     try:
         run_events(ranks, network, rng)
+        waits = [f"rank {rank.rank} waits for {rank.describe_wait()}" for rank in ranks if rank.result is None]
     finally:
         for rank in ranks:
-            rank.steps.close()
-    waits = [f"rank {rank.rank} waits for {rank.awaited}" for rank in ranks if rank.result is None]
+            rank.close()
     assert not waits, "\n".join([f"deadlock on {network.transport} with {ranks[0].order}", *waits])
     assert not network.list_unmatched(), f"messages without a receiver: {network.list_unmatched()}"
 

@@ -122,6 +122,12 @@ class VirtualRank:
                 self.reuse.end_step()
                 self.state = end.value.state
 
+    def describe_wait(self):
+        return str(self.awaited)
+
+    def close(self):
+        self.steps.close()
+
     @property
     def must_repeat(self):
         return self.arrivals is not None and bool(self.arrivals.usage.doubts)
