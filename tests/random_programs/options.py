@@ -16,6 +16,8 @@ F16, BF16, F32, F64, C64, INT = torch.half, torch.bfloat16, torch.float, torch.d
 MIXED_SHAPES = ((), (0,), (1,), (3,), (7, 5), (24, 16), (60,), (4, 6, 2, 3), (8, 4, 3, 3), (257,), (32, 18))
 ODD_SHAPES = ((257,), (13, 9), (7, 5, 3), (3,))  # they end within a block
 EQUAL_SHAPES = ((16, 8), (8, 16), (128,))  # messages of equal size can be swapped without an error
+# Under tiny thresholds, the last three have more pieces than fit in the window.
+LONG_SHAPES = ((3,), (7, 5), (60,), (32, 24), (1000,), (36, 36))
 CUSTOM_TRANSFORMS = ("negated", "upcast", "twice", "checksummed", "transposed", "declared class")
 COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
 UNPADDED_REDUCERS = ("gathered", "forked", "nested forks")  # they declare nothing
@@ -110,6 +112,7 @@ OPTIONS = {
     "thresholds": ("real", "tiny"),
     "extra_count": (0, 0, 0, 1, 1, 1, 2),
     "link": (False,) * 7 + (True,),  # whether `simulate` keeps time, which changes the order of the ranks
+    "vmap": (False, False, True),  # whether the first step also runs under `vmap`, if the other options allow that
     "blocks": (None,),  # when a function blocks in a collective of its own; only the timing test varies it
     # Only programs on real ranks vary these.
     "adapter": ("simulate",),
@@ -225,7 +228,24 @@ THEMES = {
     "recipes": {"world": AllBut("a"), "recipe": AllBut(None)},
     "custom transforms": {"world": AllBut("a"), "recipe": [None], "outer": CUSTOM_TRANSFORMS, "extra_count": [0, 1]},
     "custom reducers": {"world": AllBut("a"), "recipe": [None], "reducer": CUSTOM_REDUCERS},
-    "blocking": {"recipe": [None], "blocks": AllBut(None), "codec": [None, "bf16"], "thresholds": ["tiny"]},
+    "pieces": {
+        **PLAIN,
+        "shapes": [LONG_SHAPES],
+        "thresholds": ["tiny"],
+        "buckets": [None],
+        "codec": [None, "bf16", "no scale"],  # quantizers have much longer pieces
+        "feedback": [None],
+        "blocks": AllBut(None),
+    },
+    "one encoding": {
+        **PLAIN,
+        "world": ["aa", "aaa", "aaaa"],
+        "reducer": ["all_gather", "all_gather", "same peers", "gathered"],
+        "shard": [None],
+        "backend": ["gloo"],
+        "codec": ["bf16", "int8", "sign", "topk", *CUSTOM_CODECS],
+        "vmap": [True],
+    },
     "custom codecs": {"world": AllBut("a"), "recipe": [None], "codec": CUSTOM_CODECS, "leaf_count": AllBut(1)},
 }
 
@@ -288,6 +308,7 @@ class Program:
     thresholds: str
     extra_count: int
     link: bool
+    vmap: bool
     blocks: str | None
     adapter: str
     shared_memory: bool
@@ -530,6 +551,14 @@ def avoid_overflow(program):
         program.values = "unit"
 
 
+def fit_vmap(program):
+    """`vmap` has no options of a call, and promises equal results only for a pure codec."""
+    has_call_options = any((program.weights, program.scale, program.missing, program.axes))
+    has_real_floats = all(dtype.is_floating_point for dtype in program.dtypes)
+    if has_call_options or program.nan or not has_real_floats or program.codec in NOISY_CODECS or may_deadlock(program):
+        program.vmap = False
+
+
 def add_steps(program):
     if program.is_stateful:
         program.step_count = max(program.step_count, 3 if program.route == "piecewise" else 2)
@@ -537,7 +566,10 @@ def add_steps(program):
         program.step_count = LONG_RUN
 
 
-RULES = (describe_recipe, fit_reducer, fit_adapter, fit_stages, fit_codec, drop_integers, avoid_overflow, add_steps)
+RULES = (
+    *(describe_recipe, fit_reducer, fit_adapter, fit_stages, fit_codec),
+    *(drop_integers, avoid_overflow, fit_vmap, add_steps),
+)
 
 
 def may_deadlock(program):

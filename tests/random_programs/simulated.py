@@ -1,5 +1,7 @@
 """Runs a gradient program in `simulate`, and checks each step."""
 
+import torch
+
 import ptcollect as pc
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.laws import check_purity, check_strides
@@ -11,7 +13,7 @@ from tests.random_programs.pipelines import build_pipeline
 THEMES = (
     *("any", "any", "overflow", "overflow", "residuals", "residuals", "residuals"),
     *("widening", "recipes", "custom transforms", "custom reducers", "routes", "local scales", "sums on nodes"),
-    *("custom codecs", "custom codecs", "long runs"),
+    *("custom codecs", "custom codecs", "long runs", "one encoding"),
 )
 
 
@@ -49,9 +51,24 @@ def check(program):
             oracle.check_step(step, originals, run.trees, run.states)
             states = run.states
             runs.append(run)
+        if program.vmap:
+            check_vmap(program, pipeline, runs[0])
         if program.resize and program.axes is None:
             check_resize(program, oracle, states, pc.reshard(pipeline, states, program.resize))
     return runs
+
+
+def check_vmap(program, pipeline, first_run):
+    """Check the first step under `vmap` against the oracle, and against `simulate` if rounding cannot change a code."""
+    inputs = make_gradients(program, program.steps[0])
+    batch = {path: torch.stack([tree[path] for tree in inputs]) for path in program.leaves}
+    means = pc.vmap(lambda tree: pipeline.update(tree, pipeline.init(tree))[0])(batch)
+    results = [{path: mean[rank] for path, mean in means.items()} for rank in range(program.world_size)]
+    Oracle(program).check_step(program.steps[0], inputs, results)
+    if program.has_theme("one encoding"):
+        for path, expected in first_run.trees[0].items():
+            error = find_peak(results[0][path] - expected)
+            assert error <= 1e-5 * program.magnitude, f"{path}: vmap and simulate differ by {error:.3g}"
 
 
 def check_resize(program, oracle, states, resized_states):

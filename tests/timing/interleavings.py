@@ -25,14 +25,13 @@ from tests.timing.network import Network
 from tests.timing.virtual_rank import CALLERS, VirtualRank
 
 SMALL_SHAPES = ((), (0,), (3,), (7, 5), (12, 16), (60,), (4, 6, 2, 3), (257,), (16, 8))
-LONG_SHAPES = ((3,), (60,), (16, 8), (257,), (32, 18))  # under tiny thresholds, the last is sent in nine pieces
 RARE_WORLDS = ("aaab", "aaabbb", "aabbcc", "aaaaaa")
 # Timing matters only with several ranks and several buckets.
 OPTIONS = programs.OPTIONS | {
     "world": ("aa", "aa", "aa", "ab", "aaa", "aaa", "aab", "aaaa", "aabb", "aabb", "abab") * 3 + RARE_WORLDS,
     "backend": ("gloo", "gloo", "nccl"),
     "leaf_count": (3, 4, 4, 5, 6, 8),
-    "shapes": (SMALL_SHAPES, SMALL_SHAPES, programs.EQUAL_SHAPES, programs.EQUAL_SHAPES, LONG_SHAPES),
+    "shapes": (SMALL_SHAPES, SMALL_SHAPES, programs.EQUAL_SHAPES, programs.EQUAL_SHAPES, programs.LONG_SHAPES),
     "buckets": (None, "512B", "512B", "512B", 1024, "8MiB"),
     "thresholds": ("real", "tiny", "tiny"),
     "blocks": (None,) * 15 + ("before", "after", "both"),
@@ -71,7 +70,7 @@ FAMILIES = (
     *[(OPTIONS, ("any", "any", "residuals", "unused", "widening", "recipes", "custom transforms", "custom reducers"))]
     * 3,
     (OPTIONS, ("custom codecs",)),
-    (OVERTAKING, ("custom codecs", "blocking")),
+    (OVERTAKING, ("custom codecs", "pieces", "pieces")),
     *[(OVERTAKING, ("any", "widening", "widening", "widening", "recipes", "custom transforms"))] * 5,
     *[(ON_NODES, ("routes", "routes", "any"))] * 2,
 )
