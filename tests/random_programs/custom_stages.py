@@ -127,7 +127,7 @@ async def leaders_avg(x, comm, *, equal_requests=False):
 
     The leaders make more requests than the other ranks, unless `equal_requests` adds empty ones.
     """
-    if len(comm.nodes) == 1:
+    if len(comm.nodes) in (1, comm.size):  # without two levels, the declaration promises the same peers
         return await average_part(x, comm, 0, 0)
     nodes = {node[len(x) % len(node)]: node for node in comm.nodes}
     leader = next(rank for rank in nodes if rank in comm.within_node)

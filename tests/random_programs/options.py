@@ -23,6 +23,7 @@ COPIED_REDUCERS = ("copied ring", "copied all_to_all", "copied average")
 UNPADDED_REDUCERS = ("gathered", "forked", "nested forks")  # they declare nothing
 LEADER_REDUCERS = ("leaders", "leaders in step")  # only in the second do all ranks make equally many requests
 CUSTOM_REDUCERS = (*UNPADDED_REDUCERS, "same peers", "through root", *LEADER_REDUCERS, *COPIED_REDUCERS)
+EVEN_REDUCERS = ("average", "ring", "auto", "halves", "sum", "copied ring", "copied average")  # they pad with zeros
 NOISY_CODECS = ("noisy", "qsgd")  # each rank has its own generator
 UNPADDED_CODECS = ("selecting", "no zeros")  # padding would break them, so they must not declare "block"
 # The option "declaration" applies to these.
@@ -522,7 +523,7 @@ def avoid_zeros(program):
         program.map = "linear"
     if program.inner == "tiles":
         program.inner = "linear"
-    if program.reducer == "halves":
+    if program.reducer in EVEN_REDUCERS:
         program.reducer = "all_to_all"
 
 
@@ -574,7 +575,7 @@ RULES = (
 
 def may_deadlock(program):
     """Return whether a reducer with unequal numbers of requests runs beside another reducer, or rotates its roles."""
-    if program.reducer == "leaders" and len(set(program.world)) > 1:
+    if program.reducer == "leaders" and 1 < len(set(program.world)) < program.world_size:
         return True
     if program.route in ("partition", "nested"):
         return program.reducer == "through root"
