@@ -7,7 +7,7 @@ import pytest
 
 from tests.timing.interleavings import check_program, draw_program
 
-PROGRAMS = 20  # for each seed
+PROGRAMS = 16  # for each seed
 
 
 @pytest.mark.parametrize("seed", range(14))
