@@ -79,6 +79,13 @@ def test_none_allows_pieces_only_if_they_cannot_change_a_value(overrides, messag
         assert pc.simulate(sync, [torch.ones(1 << 20)] * 2).messages[0] == messages
 
 
+@pytest.mark.parametrize(("members", "messages"), [({}, 1), ({"scale_shared_by": "none"}, 2)])
+def test_a_subclass_of_a_cast_is_sent_in_pieces_only_if_it_declares_that(members, messages):
+    sync = pc.chain(pc.compress(derive(type(C.bf16()), **members)()), pc.all_gather_avg())
+    with mock.patch.object(pieces, "PIECE", 1 << 19):
+        assert pc.simulate(sync, [torch.ones(1 << 20)] * 2).messages[0] == messages
+
+
 @pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int8"])
 def test_a_subclass_of_a_built_in_codec_runs_its_own_methods_and_not_the_kernel(name):
     class doubling(type(C.by_name(name))):
