@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ptcollect.foundation.options import split_address
-from ptcollect.interpreters.runtime.process_groups import own_address
+from ptcollect.interpreters.runtime.routes import find_route
 
 _WILDCARDS = ("0.0.0.0", "::")
 
@@ -31,7 +31,7 @@ class ListenAddress(NamedTuple):
 
 def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) -> ListenAddress:
     """Return this process's addresses, given the options of `lighthouse`. `head` is the lighthouse server's host."""
-    local = own_address(head) if not host or host in _WILDCARDS else host
+    local = find_route(head).source if not host or host in _WILDCARDS else host
     public, port = (local, None) if advertise in ("", None) else split_address(advertise, "lighthouse(advertise=...)")
     if public in _WILDCARDS:
         raise ValueError(

@@ -2,16 +2,21 @@
 
 import gc
 import time
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.interpreters.runtime import draining, engine
+from ptcollect.interpreters.runtime.transports import stream_ordered
 from tests.cuda.graphs import capture_graph
 from tests.cuda.process_groups import EAGER, connect, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.gpu.devices import allow_aborts
+from tests.support.ranks import GROUP_TIMEOUT
 
 
 def check_destruction(rank, n, fate):
@@ -89,3 +94,49 @@ def check_lone_capture(rank, n):
 
 def test_a_rank_that_captures_alone_is_told_so():
     run_on_gpus(2, check_lone_capture, backend=None, environment=EAGER)
+
+
+def check_frozen_graph(rank, n, can_name_graph):
+    mean, x = pc.all_reduce(), torch.full((8,), 2.0 * rank, device="cuda")
+    mean(x)
+    graph = torch.cuda.CUDAGraph()
+    gc.freeze()
+    other = torch.cuda.CUDAGraph()
+    if not can_name_graph:  # as on older releases
+        torch.cuda.CUDAGraph.get_currently_capturing_graph = mock.Mock(side_effect=AttributeError)
+    with torch.cuda.graph(graph):
+        result = mean(x)
+    graph.replay()
+    del other
+    dist.destroy_process_group()
+    assert result.tolist() == [1.0] * 8
+    assert read_counters()["nccl waits for a graph"] == 0
+
+
+@pytest.mark.parametrize("can_name_graph", [True, False])
+def test_a_frozen_graph_beside_a_visible_one_does_not_hang_the_end(can_name_graph):
+    run_on_gpus(2, check_frozen_graph, environment=EAGER, can_name_graph=can_name_graph)
+
+
+def sum_waits_at_end(rank, n):
+    """End two groups whose transfers never finish, and return the seconds that this takes on a virtual clock."""
+    for group in (None, dist.new_group(timeout=GROUP_TIMEOUT)):
+        pc.all_reduce()(torch.ones(8, device="cuda"), group=group)
+    torch.cuda.synchronize()
+    pauses = []
+    clock = SimpleNamespace(monotonic=lambda: 1.0 + sum(pauses), sleep=lambda seconds: pauses.append(max(seconds, 0.5)))
+    allow_aborts()
+    with (
+        mock.patch.object(torch.cuda.Event, "query", return_value=False),
+        mock.patch.object(engine, "monotonic", clock.monotonic, create=True),
+        mock.patch.object(draining, "time", clock),
+        mock.patch.object(stream_ordered, "time", clock),
+    ):
+        dist.destroy_process_group()
+    return sum(pauses)
+
+
+def test_all_communicators_share_one_deadline_at_the_end():
+    timeout = GROUP_TIMEOUT.total_seconds()
+    for seconds in run_on_gpus(2, sum_waits_at_end, environment=EAGER):
+        assert timeout <= seconds <= timeout + 5  # each group also has two fixed pauses

@@ -34,6 +34,19 @@ def find_unregistered_group(group: dist.ProcessGroup) -> Any:
         return own
 
 
+def find_missing_part(group: dist.ProcessGroup, *, must_connect: bool) -> str:
+    """Return what a Python subclass of ProcessGroup lacks that torch gives to its own groups; "" if nothing."""
+    if type(group) is dist.ProcessGroup:
+        return ""
+    try:
+        _ = group.group_name
+    except RuntimeError:
+        return "a name"
+    if must_connect and not group._device_types:
+        return "a backend"
+    return "a store" if must_connect and get_store(group) is None else ""
+
+
 def backends(group: dist.ProcessGroup) -> dict[str, str]:
     """Return the name of the backend of `group` for each device type, such as ``{"cpu": "gloo"}``."""
     if find_unregistered_group(group) is not None:

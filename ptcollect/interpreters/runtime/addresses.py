@@ -6,17 +6,19 @@ reason to correct that, so the address is derived from ``NCCL_SOCKET_IFNAME`` or
 
 from __future__ import annotations
 
-import ipaddress
+import json
 import os
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
 from ptcollect.interpreters.runtime.interfaces import find_address, match_interface
-from ptcollect.interpreters.runtime.process_groups import Members, own_address
+from ptcollect.interpreters.runtime.process_groups import Members
+from ptcollect.interpreters.runtime.routes import Route, find_route, is_loopback
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
@@ -26,19 +28,26 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     """
     if "gloo" in members.backends.values():
         return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
-    address = find_route_to_store(members.store)
-    store.set(f"address/{members.rank}", address)
+    route = find_route_to_store(members.store)
+    store.set(f"route/{members.rank}", json.dumps(route))
     if os.environ.get("GLOO_SOCKET_IFNAME"):
         return {}
     if interface := match_interface(os.environ.get("NCCL_SOCKET_IFNAME", "")):
         return {"interface": interface}
-    if not _is_loopback(address):
-        return {"hostname": address}
-    # The store is on this host. Take the address from which a member on another host is reached, if there is one.
-    for rank in reversed(range(members.size)):
-        if not _is_loopback(other := store.get(f"address/{rank}").decode()):
-            return {"hostname": own_address(other)}
-    return {}
+    address = _find_shared_address(route, members.size, store) if route.may_be_private else route.source
+    return {"hostname": address} if address else {}
+
+
+def _find_shared_address(own: Route, size: int, store: Store) -> str:
+    """On the store's host, return an address that the members on other hosts reach; "" leaves the choice to torch."""
+    routes = (Route(*json.loads(store.get(f"route/{rank}"))) for rank in reversed(range(size)))
+    remote_routes = (route for route in routes if not route.may_be_private)  # lazy, because each read waits for a rank
+    remote = next(remote_routes, None)
+    if is_loopback(own.source):
+        return find_route(remote.source).source if remote else ""
+    if remote is None or own.source in (route.destination for route in chain([remote], remote_routes)):
+        return own.source  # no other host needs it, or one has reached the store there
+    return find_route(remote.source).source
 
 
 def resolve_address(address: Mapping[str, str]) -> str:
@@ -70,12 +79,10 @@ def release_port(listener: socket.socket) -> None:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def find_route_to_store(store: Any) -> str:
-    """Return the address of this host from which it reaches `store`."""
+def find_route_to_store(store: Any) -> Route:
+    """Return the route by which this host reaches `store`."""
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
-    return own_address(store.host) if hasattr(store, "host") else "127.0.0.1"  # a file has no address
-
-
-def _is_loopback(address: str) -> bool:
-    return ipaddress.ip_address(address).is_loopback
+    if not hasattr(store, "host"):  # a file has no address
+        return Route("127.0.0.1", "127.0.0.1", may_be_private=True)
+    return find_route(store.host, getattr(store, "port", None))

@@ -22,8 +22,13 @@ _WATCHDOG_SECONDS = 0.2  # it polls every 0.1 s, and torch has no bounded wait f
 _TAG = 2**29  # unused by calls, so a peer that has begun another call cannot receive these messages by mistake
 
 
-def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int) -> None:
-    """Prepare a clean shutdown: close the CPU transport `host`, and wait for the GPU transfers of completed calls."""
+def drain_transports(
+    host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int, closing_since: float
+) -> None:
+    """Prepare a clean shutdown: close the CPU transport `host`, and wait for the GPU transfers of completed calls.
+
+    All timeouts count from the `monotonic` time `closing_since`, so they do not add up over communicators.
+    """
     is_idle = all(transport.wait_for_committed(_LINGER_SECONDS) for transport in devices)
     idle_since = time.monotonic()
     are_all_idle = is_idle and _try_barrier(host, rank, size, idle_since + _LINGER_SECONDS)
@@ -31,7 +36,7 @@ def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport
     host.close()  # peers that start another call must not wait for this rank's devices
     if not is_idle:
         for transport in devices:
-            transport.wait_for_committed(transport.timeout.total_seconds())
+            transport.wait_for_committed(closing_since + transport.timeout.total_seconds() - time.monotonic())
         idle_since = time.monotonic()
     is_aborting = not all(transport.expects_shutdown() for transport in devices)  # a shutdown needs no watchdog
     deadline = idle_since + (_WATCHDOG_SECONDS * is_aborting if are_all_idle else _LINGER_SECONDS)

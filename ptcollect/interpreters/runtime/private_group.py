@@ -17,7 +17,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from ptcollect.errors import PeerLostError
 from ptcollect.foundation.value import fingerprint
-from ptcollect.interpreters.runtime.connecting import await_transport
+from ptcollect.interpreters.runtime.connecting import GLOO_ADVICE, GlooAttempt, await_transport
 from ptcollect.interpreters.runtime.draining import drain_transports
 from ptcollect.interpreters.runtime.generations import enter_generation, is_superseded
 from ptcollect.interpreters.runtime.notes import Note, Notes, Silence, ask_store
@@ -33,7 +33,6 @@ _LOOK = 0.25  # seconds
 _GLANCE = 1.0  # seconds
 _LONGEST_LOOK = 3.0  # seconds
 _PROBE_SECONDS = 1.0
-_GLOO_ADVICE = "set GLOO_SOCKET_IFNAME to the network interface that connects the hosts"
 _PEERS_ADVICE = "each member's port must be open to the others, at the address in host= or advertise="
 
 
@@ -64,6 +63,7 @@ class PrivateGroup:
         """Which members share a node; none do until they have agreed otherwise."""
         self._devices: dict[tuple[torch.device, tuple[int, ...]], StreamOrderedTransport] = {}
         self._everyone = tuple(range(members.size))
+        self.attempt = GlooAttempt()
 
     def connect(self, on_meeting: Callable[[Store], None], *, is_for_control: bool) -> None:
         """Connect the CPU transport.
@@ -104,9 +104,10 @@ class PrivateGroup:
     def _connect_host(self, is_for_control: bool) -> Transport:
         members, store, has_peer_failed = self.members, self.store, partial(_has_note, self.notes)
         next_probe = monotonic() + _PROBE_SECONDS
+        attempt = self.attempt = GlooAttempt()  # an abandoned attempt keeps its own
 
         def connect(is_abandoned: Callable[[], bool]) -> Transport:
-            return choice.connect_host(members, store, is_abandoned, has_peer_failed, is_for_control)
+            return choice.connect_host(members, store, is_abandoned, has_peer_failed, is_for_control, attempt)
 
         def check() -> None:
             nonlocal next_probe
@@ -116,6 +117,7 @@ class PrivateGroup:
             self._check_peers()
             if is_stale:
                 raise _SupersededError
+            attempt.warn_if_slow()
             if monotonic() > next_probe:
                 next_probe = monotonic() + _PROBE_SECONDS
                 if (peer := members.find_lost_neighbor()) is not None:
@@ -136,8 +138,9 @@ class PrivateGroup:
                 raise
             raise PeerLostError(
                 f"{me} could not connect to all {members.size} ranks of the group (timeout: "
-                f"{members.patience.total_seconds():g} s): {str(error).splitlines()[0]}; did every rank make this "
-                f"call? If so, {_PEERS_ADVICE if isinstance(members, Invited) else _GLOO_ADVICE}",
+                f"{members.patience.total_seconds():g} s){attempt.describe_address()}: {str(error).splitlines()[0]}; "
+                "did every rank make this call? If so, "
+                f"{_PEERS_ADVICE if isinstance(members, Invited) else GLOO_ADVICE}",
                 gone=True,
             ) from None
 
@@ -204,10 +207,11 @@ class PrivateGroup:
         transports, self._devices = self._devices, {}
         close_together(list(transports.values()))
 
-    def flush(self) -> None:
-        """Let queued transfers finish before a normal end."""
+    def flush(self, closing_since: float) -> None:
+        """Let queued transfers finish before a normal end, which began at the `monotonic` time `closing_since`."""
         if self._devices:
-            drain_transports(self.host, list(self._devices.values()), self.members.rank, self.members.size)
+            devices = list(self._devices.values())
+            drain_transports(self.host, devices, self.members.rank, self.members.size, closing_since)
         else:
             self.host.flush()
 

@@ -1,15 +1,20 @@
 """Right programs with custom stages, direct calls and unusual arguments."""
 
 import json
+import os
 import tempfile
+import time
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import torch
+import torch.distributed as dist
 from torch.testing import assert_close
 
 import ptcollect as pc
 from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.interpreters.runtime import connecting
 from ptcollect.testing import check_pipeline
 from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes
@@ -142,6 +147,13 @@ def share_a_scale_inside_shard(rank, n):
 
 def average_over_unequal_nodes(rank, n):
     _check_mean(pc.chain(pc.bucketize(), pc.shard(), pc.average()), rank, n, group=connect_nodes([0, 0, 0, 1]))
+
+
+def come_late_to_the_first_connection(rank, n):
+    group = dist.new_group()
+    with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0"), mock.patch.object(connecting, "_WARNING_SECONDS", 2):
+        time.sleep(2.5 * rank)
+        _check_mean(pc.average(), rank, n, group=group)
 
 
 def return_a_new_state_from_a_stage(rank, n):

@@ -5,6 +5,8 @@ NCCL's abort and shutdown return only after these graphs are destroyed (``commDe
 
 from __future__ import annotations
 
+import gc
+from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -14,6 +16,7 @@ from ptcollect.foundation.heap import list_instances
 from ptcollect.foundation.leaves.events import is_capturing
 
 _STREAMS_PER_POOL = 32
+_MAX_IMMORTALS = 10_000  # Python 3.12 freezes a few hundred objects by itself; torch alone has far more than this
 
 
 class GraphUsers:
@@ -30,7 +33,10 @@ class GraphUsers:
             return False
         graphs = list_instances(torch.cuda.CUDAGraph)
         self._graphs.update(graphs)
-        self._is_hidden |= not graphs
+        if (capturing := _find_capturing_graph()) is not None:
+            self._graphs.add(capturing)
+        elif not self._is_hidden:  # counting the frozen objects is slow
+            self._is_hidden = not graphs or gc.get_freeze_count() > _MAX_IMMORTALS
         self.have_captured = True
         return True
 
@@ -38,6 +44,15 @@ class GraphUsers:
     def may_be_alive(self) -> bool:
         """Whether closing the communicator could wait for a graph."""
         return self._is_hidden or bool(self._graphs)
+
+
+def _find_capturing_graph() -> Any:
+    """Return the graph that the current stream captures, or None if torch cannot tell or C++ code owns it."""
+    kind: Any = torch.cuda.CUDAGraph
+    with suppress(AttributeError, RuntimeError):
+        graph = kind.get_currently_capturing_graph()
+        return graph if isinstance(graph, kind) else None
+    return None
 
 
 def record_replay_events(device: torch.device) -> list[Any]:
