@@ -14,7 +14,7 @@ DeviceOption = Annotated[
     typer.Option(
         "--device",
         metavar="TYPE",
-        help="Device type, such as cpu or cuda. Default: a GPU if there is one for every local rank.",
+        help="Device type, such as cpu or cuda. Default: a GPU if every rank has its own.",
     ),
 ]
 BackendOption = Annotated[

@@ -20,8 +20,9 @@ from ptcollect.commands.arguments import check_output
 from ptcollect.commands.device_options import BackendOption, DeviceOption, read_device
 from ptcollect.commands.diagnostics.examine import STEPS, Examination, examine
 from ptcollect.commands.diagnostics.facts import gather_facts
-from ptcollect.commands.diagnostics.launch import LaunchError, read_launch
+from ptcollect.commands.diagnostics.launch import LaunchError, connect, read_launch
 from ptcollect.commands.diagnostics.meeting import Meeting
+from ptcollect.measure.devices import agree_on_device_type
 
 RESULTS = {"ok": "[green]ok[/green]", "warning": "[yellow]warning[/yellow]", "failed": "[bold red]FAILED[/bold red]"}
 LAST_WORD_SECONDS = 3.0
@@ -43,7 +44,7 @@ def doctor(
     sends data between every pair of ranks, times the first collectives, and runs a ptcollect pipeline. Rank 0 prints
     one table. The exit code is 1 if any check failed. Without a launcher, only the single-process checks run.
     """
-    device, backend = read_device(device_name, backend)
+    read_device(device_name, backend)  # reject a wrong option before waiting for other ranks
     first = os.environ.get("RANK", "0") == "0"
     try:
         check_output(json_file if first else None)
@@ -56,7 +57,10 @@ def doctor(
     examination: Examination | None
     try:
         launch = read_launch(os.environ)
-        meeting, examination = examine(launch, gather_facts(launch, os.environ, device, backend), timeout)
+        store = connect(launch, timeout)
+        device_type = device_name or agree_on_device_type(store, launch.rank, launch.world_size, timeout)
+        facts = gather_facts(launch, os.environ, *read_device(device_type, backend), is_default_device=not device_name)
+        meeting, examination = examine(store, launch, facts, timeout)
     except LaunchError as error:  # this rank cannot reach the others, so it must report the error itself
         examination = Examination([error.finding])
         if not first:

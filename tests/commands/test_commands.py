@@ -314,6 +314,26 @@ def test_doctor_checks_report_the_expected_level_message_and_fix(case: str):
     assert bool(finding.fix) == (level != "ok")
 
 
+@pytest.mark.parametrize(
+    ("backend", "hosts", "ordered", "levels"),
+    [
+        ("nccl", [0, 0, 1, 1], 3, ["warning"]),
+        ("nccl", [0, 0, 1, 1], 4, ["ok"]),
+        ("nccl", [0, 0, 0, 0], 0, []),
+        ("nccl", [0, 1, 2, 3], 0, []),
+        ("gloo", [0, 0, 1, 1], 0, []),
+    ],
+)
+def test_doctor_checks_the_launch_order_only_if_nccl_sends_within_and_between_nodes(backend, hosts, ordered, levels):
+    reports = []
+    for rank, host in enumerate(hosts):
+        own = gather_facts(Launch(rank, 4), {"NCCL_LAUNCH_ORDER_IMPLICIT": str(int(rank < ordered))})
+        reports.append(dataclasses.replace(own, device="cuda:0", backend=backend, placement=[host]))
+    findings = [each for check in agreement.CHECKS for each in check(reports) if each.check == "launch order"]
+    assert [each.level for each in findings] == levels
+    assert all("off on rank 3" in each.what and "IMPLICIT=1" in each.fix for each in findings if each.level != "ok")
+
+
 def test_consecutive_ranks_are_formatted_as_ranges():
     assert ranks([5, 0, 1, 2]) == "ranks 0-2, 5"
 
@@ -398,7 +418,7 @@ def go_through_launches(rank: int, n: int) -> dict[str, Any]:
         with pytest.MonkeyPatch.context() as patch:
             if rank in launch.get("apart", ()):
                 patch.setattr(network, "_try_pair", fail_between(launch["apart"], network._try_pair))
-            meeting, examination = examine(place, local_facts, TIMEOUT)
+            meeting, examination = examine(connect(place, TIMEOUT), place, local_facts, TIMEOUT)
         if examination is None:
             assert meeting.wait_for_exit_code(10 * TIMEOUT) in (0, 1)
             continue

@@ -90,3 +90,25 @@ def test_bench_on_two_nodes_measures_up_to_the_gpu_bucket_size_unless_the_link_i
     printed, sizes = run_on_gpus(4, bench_two_nodes, backend=None, environment=ENVIRONMENT, min_rate=min_rate)[0]
     assert max(sizes) == largest
     assert "plan --backend nccl --world 4 --ranks-per-node 2 --inside-bandwidth" in printed
+
+
+def run_as_task(rank, n, words):
+    """Run a command as one of more local ranks than it sees GPUs; return what it writes to stdout and stderr."""
+    os.environ["LOCAL_WORLD_SIZE"] = "8"
+    # faulthandler needs a real file.
+    with contextlib.redirect_stderr(io.StringIO()) as errors, mock.patch("ptcollect.commands.doctor.faulthandler"):
+        printed, _ = run_command(rank, n, words)
+    return printed + errors.getvalue()
+
+
+@pytest.mark.parametrize("command", ["doctor", "bench"])
+@pytest.mark.parametrize("gpus", [1, 2], ids=["shared", "own"])
+def test_tasks_that_see_few_gpus_use_them_if_they_differ_and_otherwise_say_so(command, gpus, tmp_path):
+    path, environment = tmp_path / "results.json", ENVIRONMENT | {"STANDIN_DEVICES": str(gpus)}
+    options = ["--sizes", "4KiB", "--repeats", "1", "--pipelines", "dense", "--codecs", ""] * (command == "bench")
+    words = [command, *options, "--timeout", "60", "--json", path]
+    printed = run_on_gpus(2, run_as_task, backend=None, environment=environment, words=words)[0]
+    results = json.loads(path.read_text())
+    setup = results["facts"][0] if command == "doctor" else results
+    assert setup["backend"] == ("nccl" if gpus == 2 else "gloo")
+    assert ("a GPU is unused" in printed) == (gpus == 1)

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch.distributed as dist
 
 from ptcollect.commands.diagnostics.agreement import CHECKS, alone
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding
-from ptcollect.commands.diagnostics.launch import Launch, connect
+from ptcollect.commands.diagnostics.launch import Launch
 from ptcollect.commands.diagnostics.meeting import POLL_SECONDS, Meeting, RankReport
 from ptcollect.commands.diagnostics.network import LARGE, check_group, check_pairs
 
-STEPS = 8  # how many timeouts an examination can last at most, if everything that can hang does
+STEPS = 10  # how many timeouts an examination can last at most, if everything that can hang does
 
 TIMED = {
     "group": "created in {group:.0f} ms",
@@ -39,13 +40,13 @@ class Examination:
         return int(any(finding.bad for finding in self.findings))
 
 
-def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Examination | None]:
+def examine(store: Any, launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Examination | None]:
     """Run all checks; all ranks must call this. Only rank 0 gets the result, and must then call `Meeting.dismiss`.
 
     Raises:
         LaunchError: this rank cannot reach the others.
     """
-    meeting = Meeting(connect(launch, timeout), launch, timeout)
+    meeting = Meeting(store, launch, timeout)
     meeting.arrive(facts)
     if launch.rank != 0:
         if meeting.decision():
@@ -67,7 +68,7 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
 def _check_network(meeting: Meeting, facts: Facts) -> RankReport:
     report = RankReport()
     meeting.record_current_step("pairs")
-    if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
+    if "gloo" in facts.backend:  # otherwise the private group finds its own address, which check_group tries
         check_pairs(meeting, report)
     is_healthy = not report.broken_pairs and not report.findings
     # A rank that has already found a problem enters the barrier, but does not wait in it.

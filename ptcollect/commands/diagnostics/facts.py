@@ -19,7 +19,7 @@ from ptcollect.interpreters.runtime.interfaces import find_address
 from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
 from ptcollect.interpreters.runtime.nodes import identify_machine, read_placement
 from ptcollect.kernels.dispatch import describe_kernels
-from ptcollect.measure.devices import CPU
+from ptcollect.measure.devices import CPU, find_gpu_type
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,10 @@ class Facts:
     launcher: str = NO_LAUNCHER.name
     numbering: str = NO_LAUNCHER.numbering
     """See `Launcher`."""
+    has_unused_gpu: bool = False
+    """Whether the CPU was chosen by default although this rank sees a GPU."""
+    orders_launches: bool = False
+    """Whether NCCL_LAUNCH_ORDER_IMPLICIT is on."""
 
     @property
     def bound(self) -> str:
@@ -71,7 +75,12 @@ class Facts:
 
 
 def gather_facts(
-    launch: Launch, environment: Mapping[str, str], device: torch.device = CPU, backend: str = "gloo"
+    launch: Launch,
+    environment: Mapping[str, str],
+    device: torch.device = CPU,
+    backend: str = "gloo",
+    *,
+    is_default_device: bool = False,
 ) -> Facts:
     """Collect the `Facts` about this process and its host."""
     host, machine, launcher = socket.gethostname(), identify_machine(), find_launcher(environment)
@@ -97,6 +106,8 @@ def gather_facts(
         placement=read_placement(environment),
         launcher=launcher.name,
         numbering=launcher.numbering,
+        has_unused_gpu=is_default_device and device == CPU and bool(find_gpu_type()),
+        orders_launches=environment.get("NCCL_LAUNCH_ORDER_IMPLICIT", "0") not in ("", "0"),
     )
 
 

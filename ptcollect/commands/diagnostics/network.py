@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,9 +16,12 @@ from torch.testing import assert_close
 
 import ptcollect as pc
 from ptcollect.commands.diagnostics.finding import Finding
-from ptcollect.commands.diagnostics.meeting import Meeting, RankReport
+from ptcollect.commands.diagnostics.meeting import POLL_SECONDS, Meeting, RankReport
+from ptcollect.interpreters.runtime.connecting import GLOO_ADVICE, GlooAttempt, await_transport
 from ptcollect.interpreters.runtime.engine import describe_transport
-from ptcollect.interpreters.runtime.transports.transport import first_line
+from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.runtime.transports.choice import connect_host
+from ptcollect.interpreters.runtime.transports.transport import Transport, first_line
 from ptcollect.measure.devices import get_device_id
 from ptcollect.measure.tournament import schedule_round_robin
 
@@ -129,6 +134,7 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         ("group", create),
         ("first all_reduce", all_reduce),
         ("second all_reduce", all_reduce),
+        *([] if "gloo" in backend else [("gloo", partial(_check_gloo, meeting))]),  # otherwise the pairs have shown it
         ("first ring_reduce", ring_reduce),
         ("second ring_reduce", ring_reduce),
     ]
@@ -138,16 +144,39 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         try:
             step()
         except Exception as error:
-            report.findings.append(_describe_failure(name, rank, error))
+            report.findings.append(_describe_failure(name, rank, error, backend))
             return
         report.seconds[name] = time.monotonic() - start
     report.transport = describe_transport(None)
 
 
-def _describe_failure(step: str, rank: int, error: Exception) -> Finding:
+def _check_gloo(meeting: Meeting) -> None:
+    """Connect as ptcollect's private group does, but give up after one timeout, where gloo would wait for five."""
+    (members,) = members_of(None)
+    attempt, deadline = GlooAttempt(), time.monotonic() + meeting.timeout
+
+    def connect(has_ended: Callable[[], bool]) -> Transport:
+        return connect_host(members, meeting.make_prefix_store("gloo"), has_ended, lambda: False, True, attempt)
+
+    def check_deadline() -> None:
+        if time.monotonic() > deadline:
+            raise pc.PeerLostError(f"no connection within {meeting.timeout:g} s{attempt.describe_address()}")
+
+    if members.size > 1:
+        with closing(await_transport(connect, check_deadline, POLL_SECONDS)):
+            meeting.wait_at_barrier("after gloo", meeting.timeout)  # a peer may still be connecting
+
+
+def _describe_failure(step: str, rank: int, error: Exception, backend: str) -> Finding:
     what = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
     if isinstance(error, AssertionError):
         return Finding(step, "failed", what, "versions of torch differ between ranks, or memory is faulty")
+    if "gloo" not in backend:  # then no pairs were checked
+        fix = f"check for a crashed rank, and read the log of {backend} (NCCL_DEBUG=INFO for NCCL)"
+        # A large group connects each pair only at its first message.
+        if step == "gloo" or (step == "first ring_reduce" and isinstance(error, pc.PeerLostError)):
+            fix = f"a firewall or a missing route may block ptcollect's gloo group; {GLOO_ADVICE}"
+        return Finding(step, "failed", what, fix)
     fix = (
         "every pair of ranks could connect earlier, so check for a crashed rank, a firewall that limits the number of "
         "connections, or a low limit on open files (ulimit -n)"
