@@ -18,7 +18,7 @@ from torch.distributed.distributed_c10d import Store
 
 from ptcollect.interpreters.runtime.interfaces import find_address, match_interface
 from ptcollect.interpreters.runtime.process_groups import Members
-from ptcollect.interpreters.runtime.routes import Route, find_route, is_loopback
+from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
@@ -38,9 +38,9 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     return {"hostname": address} if address else {}
 
 
-def _find_shared_address(own: Route, size: int, store: Store) -> str:
+def _find_shared_address(own: HostRoute, size: int, store: Store) -> str:
     """On the store's host, return an address that the members on other hosts reach; "" leaves the choice to torch."""
-    routes = (Route(*json.loads(store.get(f"route/{rank}"))) for rank in reversed(range(size)))
+    routes = (HostRoute(*json.loads(store.get(f"route/{rank}"))) for rank in reversed(range(size)))
     remote_routes = (route for route in routes if not route.may_be_private)  # lazy, because each read waits for a rank
     remote = next(remote_routes, None)
     if is_loopback(own.source):
@@ -79,10 +79,10 @@ def release_port(listener: socket.socket) -> None:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def find_route_to_store(store: Any) -> Route:
+def find_route_to_store(store: Any) -> HostRoute:
     """Return the route by which this host reaches `store`."""
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     if not hasattr(store, "host"):  # a file has no address
-        return Route("127.0.0.1", "127.0.0.1", may_be_private=True)
+        return HostRoute("127.0.0.1", "127.0.0.1", may_be_private=True)
     return find_route(store.host, getattr(store, "port", None))

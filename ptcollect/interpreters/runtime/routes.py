@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 _PROBE_SECONDS = 3.0  # enough for a lost first packet to be sent again
 
 
-class Route(NamedTuple):
+class HostRoute(NamedTuple):
     """The two IP addresses of a connection."""
 
     source: str
@@ -19,7 +19,7 @@ class Route(NamedTuple):
     """Whether it ends on this host, at an address that other hosts may be unable to reach."""
 
 
-def find_route(host: str, port: int | None = None) -> Route:
+def find_route(host: str, port: int | None = None) -> HostRoute:
     """Return the first route to `host` on which `port` accepts a connection, or else the first route. IPv4 is first.
 
     Raises:
@@ -34,7 +34,7 @@ def find_route(host: str, port: int | None = None) -> Route:
             source, destination = str(probe.getsockname()[0]), str(place[0])
             # systemd resolves a host's own name to all of its addresses, including that of Docker's bridge.
             is_one_of_own = len(places) > 1 and source == destination
-            routes.append(Route(source, destination, is_one_of_own or is_loopback(source)))
+            routes.append(HostRoute(source, destination, is_one_of_own or is_loopback(source)))
             if port and len(places) > 1 and _accepts_connection(family, place):
                 return routes[-1]
     if not routes:

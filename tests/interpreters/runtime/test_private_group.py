@@ -14,7 +14,7 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.foundation.torch_internals.groups import get_store, set_group_timeout
 from ptcollect.interpreters.runtime import addresses, engine, interfaces, transfers
-from ptcollect.interpreters.runtime.routes import Route
+from ptcollect.interpreters.runtime.routes import HostRoute
 from tests.support.checks import RING
 from tests.support.platforms import needs_hash_store, needs_posix
 from tests.support.ranks import on_ranks
@@ -115,7 +115,7 @@ def test_the_rank_hosting_the_store_uses_the_local_address_that_routes_to_a_peer
     monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
     store, routes = dist.HashStore(), [{"master": "127.0.1.1", "192.0.2.2": "192.0.2.1"}, {"master": "192.0.2.2"}]
     for rank in (1, 0):
-        found = {host: Route(source, host, source.startswith("127.")) for host, source in routes[rank].items()}
+        found = {host: HostRoute(source, host, source.startswith("127.")) for host, source in routes[rank].items()}
         monkeypatch.setattr(addresses, "find_route", lambda host, port=None, found=found: found[host])
         members = types.SimpleNamespace(
             backends={"cuda": "nccl"}, store=types.SimpleNamespace(host="master"), rank=rank, size=2
