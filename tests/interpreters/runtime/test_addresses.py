@@ -113,9 +113,13 @@ def collect_warnings(rank, is_lazy):
     return [(record.levelname, record.getMessage()) for record in (first, *records.queue)]
 
 
-@pytest.mark.parametrize("is_lazy", [False, pytest.param(True, marks=needs_torch("2.8", "lazy connections"))])
-def test_a_firewall_causes_one_warning_with_the_address_and_the_variable(is_lazy, filtered_hosts):
-    results = filtered_hosts.run(partial(collect_warnings, is_lazy=is_lazy), ETHERNET[0])
+@pytest.mark.parametrize(
+    ("is_lazy", "connections"),
+    [(False, "1"), (False, "2"), pytest.param(True, "1", marks=needs_torch("2.8", "lazy connections"))],
+)
+def test_a_firewall_causes_one_warning_with_the_address_and_the_variable(is_lazy, connections, filtered_hosts):
+    environment = {"PTCOLLECT_CONNECTIONS": connections}  # or a busy store could look distant, and select the sockets
+    results = filtered_hosts.run(partial(collect_warnings, is_lazy=is_lazy), ETHERNET[0], environment=environment)
     for address, [(level, text)] in zip(ETHERNET, results, strict=True):
         assert level == "WARNING"
         assert f"gloo listens on {address}" in text
