@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
-from ptcollect.interpreters.runtime.interfaces import find_address, match_interface
+from ptcollect.interpreters.runtime.interfaces import find_address, list_addresses, match_interface
 from ptcollect.interpreters.runtime.process_groups import Members
 from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback
 
@@ -29,7 +29,7 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     if "gloo" in members.backends.values():
         return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
     route = find_route_to_store(members.store)
-    store.set(f"route/{members.rank}", json.dumps(route))
+    store.set(f"route/{members.rank}", json.dumps([route, [each.text for each in list_addresses()]]))
     if os.environ.get("GLOO_SOCKET_IFNAME"):
         return {}
     if interface := match_interface(os.environ.get("NCCL_SOCKET_IFNAME", "")):
@@ -40,14 +40,29 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
 
 def _find_shared_address(own: HostRoute, size: int, store: Store) -> str:
     """On the store's host, return an address that the members on other hosts reach; "" leaves the choice to torch."""
-    routes = (HostRoute(*json.loads(store.get(f"route/{rank}"))) for rank in reversed(range(size)))
-    remote_routes = (route for route in routes if not route.may_be_private)  # lazy, because each read waits for a rank
-    remote = next(remote_routes, None)
-    if is_loopback(own.source):
-        return find_route(remote.source).source if remote else ""
-    if remote is None or own.source in (route.destination for route in chain([remote], remote_routes)):
-        return own.source  # no other host needs it, or one has reached the store there
-    return find_route(remote.source).source
+    remote_members = _read_remote_members(size, store)
+    if (first := next(remote_members, None)) is None:
+        return "" if is_loopback(own.source) else own.source
+    if not is_loopback(own.source):
+        for route, addresses in chain([first], remote_members):
+            if route.destination == own.source or any(_leads_to(own.source, address) for address in addresses):
+                return own.source  # another host has reached the store there, or is on that address's network
+    return find_route(first[0].source).source
+
+
+def _read_remote_members(size: int, store: Store) -> Iterator[tuple[HostRoute, list[str]]]:
+    """Yield the route to the store and all addresses of each member on another host. Each read waits for a rank."""
+    for rank in reversed(range(size)):
+        fields, addresses = json.loads(store.get(f"route/{rank}"))
+        if not (route := HostRoute(*fields)).may_be_private:
+            yield route, addresses
+
+
+def _leads_to(source: str, address: str) -> bool:
+    """Return whether this host sends from `source` to another host's `address`. Docker gives all hosts the same one."""
+    with suppress(OSError):  # no route
+        return address != source and find_route(address).source == source
+    return False
 
 
 def resolve_address(address: Mapping[str, str]) -> str:

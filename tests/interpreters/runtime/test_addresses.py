@@ -76,6 +76,7 @@ CASES = {
     "Debian's 127.0.1.1": (("127.0.1.1 node0", PLAIN), {}, ETHERNET),
     "one address that differs by host": (("10.1.0.10 node0", PLAIN), {}, [INFINIBAND[0], ETHERNET[1]]),
     "two interfaces": ((BOTH, BOTH), {}, INFINIBAND),
+    "two interfaces, of which the peer knows one": ((BOTH, PLAIN), {}, [INFINIBAND[0], ETHERNET[1]]),
     "GLOO_SOCKET_IFNAME": ((PLAIN, PLAIN), {"GLOO_SOCKET_IFNAME": "ib0", "NCCL_SOCKET_IFNAME": "eth"}, INFINIBAND),
     "NCCL_SOCKET_IFNAME": ((PLAIN, PLAIN), {"NCCL_SOCKET_IFNAME": "ib"}, INFINIBAND),
     "a bridge in the master's own name": ((BRIDGE, PLAIN), {}, ETHERNET),
