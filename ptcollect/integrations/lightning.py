@@ -105,14 +105,18 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         self._gather, self._validated_step = read_boolean("SyncCallback(gather=...)", gather), -1
         self._uses_folder, self._folder_hooks = False, ExitStack()
         self._loaded: dict[str, Any] = {}
+        self._metrics: MetricsLog | None = None
         self._step = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.pipeline is None:
             return
-        previous = self.handle
-        if previous is not None:  # the previous fit() may have raised
-            previous.remove()
+        if self.handle is not None:  # the previous fit() may have raised
+            self.handle.remove()
+        previous = self.handle if trainer.global_step == self._step else None  # another fit() continues the run
+        # These hold the previous trial's model, which `attach` frees.
+        self.handle = self._metrics = None
+        self._folder_hooks.close()
         is_sharded = bool(fsdp_modules(pl_module))
         is_alone = trainer.world_size == 1 and trainer.model is pl_module and not is_sharded
         handle = self.handle = bind(
@@ -128,7 +132,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         )
         if trainer.ckpt_path:
             self._resume(handle, trainer.ckpt_path, trainer.global_step)
-        elif previous is not None and trainer.global_step == self._step:  # another fit() continues the run
+        elif previous is not None:
             handle.load_state_dict(previous.read_whole_state())
         self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
         self._metrics = MetricsLog(handle, self._step)
@@ -136,7 +140,6 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
         has_state = self.pipeline.stateful or runs_on_weights(self.pipeline)
         self._uses_folder = has_state and (is_sharded or not gathers)
-        self._folder_hooks.close()
         if self._uses_folder:  # also for saves after training; callbacks are not told a checkpoint's path
             for name, around in ("save_checkpoint", self._save_with_folder), ("remove_checkpoint", _remove_checkpoint):
                 self._folder_hooks.callback(wrap_method(trainer.strategy, name, partial(around, trainer)))
@@ -189,7 +192,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
                 )
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        if self.handle is None or trainer.global_step == self._step:
+        if self.handle is None or self._metrics is None or trainer.global_step == self._step:
             return
         before, self._step = self._step, trainer.global_step
         every = trainer.log_every_n_steps
@@ -212,7 +215,8 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             self.handle.remove()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_folder_hooks": ExitStack()}
+        # A handle is pickled as None anyway, but with a warning that is meant for checkpoints.
+        return vars(self) | {"_folder_hooks": ExitStack(), "handle": None, "_metrics": None}
 
     def state_dict(self) -> dict[str, Any]:
         if self.handle is None:

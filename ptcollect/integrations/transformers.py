@@ -58,6 +58,7 @@ class SyncCallback(TrainerCallback):
         self.pipeline = None if is_off(pipeline) else read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``train()``."""
+        self._metrics: MetricsLog | None = None
         self._options = check_options(options)
         self._averages = read_boolean("SyncCallback(average_for_evaluation=...)", average_for_evaluation)
         self._joint_save: int | None = None
@@ -77,6 +78,7 @@ class SyncCallback(TrainerCallback):
         trainer, checkpoint = call
         if self.handle is not None:  # the previous train() may have raised
             self.handle.remove()
+            self.handle = self._metrics = None  # they hold the previous trial's model, which `attach` frees
         accelerator, self._postponed = trainer.accelerator, None
         handle = self.handle = bind(
             self.pipeline,
@@ -110,7 +112,7 @@ class SyncCallback(TrainerCallback):
         trainer.callback_handler.callbacks = [*others[:1], self, *others[1:]]
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
-        if self.handle is not None and "loss" in logs:
+        if self._metrics is not None and "loss" in logs:
             metrics = self._metrics.read(state.global_step)
             logs.update(metrics)
             state.log_history[-1].update(metrics)

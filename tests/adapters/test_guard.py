@@ -149,6 +149,24 @@ def test_unfreezing_a_parameter_after_ddp_was_built_warns(rank, n, steps_before)
     assert_close(module, Reference(n).train(range(10)).models[rank])
 
 
+@on_ranks(2)
+def test_rebuilding_ddp_without_attaching_again_warns(rank, n):
+    module = build_model()
+    optimizer = build_sgd(module)
+    model = DistributedDataParallel(module)
+    handle = pc.attach(MEAN, model, optimizer)
+    train(model, optimizer, 2)
+    model = DistributedDataParallel(module)
+    with expect_one_warning(f"{SILENT}.*DDP is rebuilt.*Call remove.*Attach again after swapping or rebuilding"):
+        train(model, optimizer, 20)
+    handle.remove()
+    handle = pc.attach(MEAN, model, optimizer)
+    module.load_state_dict(build_model().state_dict())
+    train(model, optimizer, 10)
+    assert handle.metrics()["bytes"] > 0
+    assert_close(module, Reference(n).train(range(10)).models[rank])
+
+
 @on_ranks(2, copied=("all", "matrices", "last_layer"))
 def test_master_weights_outside_the_attached_model_warn(rank, n, copied):
     def run_loop(attach_to_masters):

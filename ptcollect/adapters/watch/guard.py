@@ -26,6 +26,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
+from ptcollect.foundation.torch_internals import in_compiled_autograd
 from ptcollect.interpreters.step.meter import Meter, can_watch_loop
 
 _WITNESSES = 4  # parameters whose gradients are watched
@@ -46,6 +47,9 @@ class Guard(StepListener):
         advice: the fix that the warning suggests if `count_steps` stops changing.
         meter: the counters of the adapter's calls, if a CUDA graph can capture those.
     """
+
+    on_first_step: Callable[[], None] | None = None
+    """Called once, at the first gradient or optimizer step outside a CUDA graph capture and compiled autograd."""
 
     def __init__(
         self, claim: Claim, model: nn.Module, count_steps: Callable[[], Hashable], advice: str, meter: Meter | None
@@ -110,6 +114,9 @@ class Guard(StepListener):
         self._observe(id(param), lambda: [param])
 
     def _observe(self, source: int, list_weights: Callable[[], Iterable[Tensor]]) -> None:
+        if self.on_first_step is not None and can_watch_loop() and not in_compiled_autograd():
+            notify, self.on_first_step = self.on_first_step, None
+            notify()
         if (count := self._count_steps()) != self._count:
             self._count = count
             self._signals.clear()

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
+from torch import nn
+
 
 class Patch:
     """Replaces the function `name` of a class or module with ``wrap(function)``, for the whole process."""
@@ -28,6 +30,18 @@ class Patch:
         if self._wrapper is not None and getattr(self._owner, self._name) is self._wrapper:
             setattr(self._owner, self._name, self._original)
             self._original = self._wrapper = None
+
+
+class _ModuleFunction(functools.partial[Any]):
+    """The function of a module's wrapped method. A `partial` adds no Python call.
+
+    cloudpickle and dill store a method's function instead of its name, so this pickles as the class's function.
+    """
+
+    original: tuple[type, str]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, self.original
 
 
 def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[], None]:
@@ -52,5 +66,9 @@ def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[
             vars(owner).update({} if previous is None else {name: previous})
 
     call.__name__ = name  # a bound method is pickled by its name
-    wrapper = vars(owner)[name] = MethodType(call, owner)  # torch's schedulers expect a bound method
+    function: Any = call  # torch's schedulers expect an optimizer's step to be a bound plain function
+    if isinstance(owner, nn.Module):
+        function = functools.update_wrapper(_ModuleFunction(call), call)
+        function.original = type(owner), name
+    wrapper = vars(owner)[name] = MethodType(function, owner)
     return unwrap

@@ -1,0 +1,52 @@
+"""Frees the models of earlier trials. A model and its handle form a cycle, which only a garbage collection breaks."""
+
+from __future__ import annotations
+
+import gc
+from weakref import WeakValueDictionary
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.foundation.torch_internals import count_autograd_nodes
+
+
+class EarlierModels:
+    """The models that have been attached in this process and are still alive, also after ``remove()``."""
+
+    def __init__(self) -> None:
+        self._models: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
+        self._nodes_at_attach: int | None = None
+        """Autograd's node count after the last `attach`, if that left other models alive and none has trained since."""
+
+    def collect_before_attach(self, model: nn.Module) -> None:
+        """Collect garbage if another model is alive. Calls for the submodules of one model share one collection.
+
+        A forward pass since the last call marks a new trial, even if it ran out of memory before the first step.
+        """
+        if self._has_others(model) and self._nodes_at_attach != count_autograd_nodes():
+            gc.collect()
+
+    def add(self, model: nn.Module) -> bool:
+        """Record that `model` is attached, and return whether `collect_in_first_step` should be called."""
+        module = _unwrap_ddp(model)
+        self._models[id(module)] = module
+        self._nodes_at_attach = count_autograd_nodes() if self._has_others(model) else None
+        return self._nodes_at_attach is not None
+
+    def collect_in_first_step(self) -> None:
+        """Collect once more: during ``handle = attach(...)``, that variable still held the previous trial."""
+        is_due, self._nodes_at_attach = self._nodes_at_attach is not None, None
+        if is_due and len(self._models) > 1:
+            gc.collect()
+
+    def _has_others(self, model: nn.Module) -> bool:
+        return len(self._models) > (id(_unwrap_ddp(model)) in self._models)
+
+
+def _unwrap_ddp(model: nn.Module) -> nn.Module:
+    """Return the module inside DDP, which a trainer's own cycles can keep alive after the wrapper is freed."""
+    return model.module if isinstance(model, DistributedDataParallel) else model
+
+
+earlier_models = EarlierModels()

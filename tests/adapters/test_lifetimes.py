@@ -1,0 +1,152 @@
+"""Tests that the models of finished trials are freed without ``remove()``, and of what that costs."""
+
+import copy
+import os
+import pickle
+import weakref
+from contextlib import suppress
+from unittest import mock
+
+import cloudpickle
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.garbage import count_collections
+from tests.support.ranks import on_ranks
+
+TRIALS = 3
+DILOCO = "recipes.diloco(2)"
+STATEFUL = "int8"
+PIPELINES = {"stateless": "sqrt8", "stateful": STATEFUL, "no optimizer": STATEFUL, "diloco": DILOCO}
+PIPELINES["local sgd"] = pc.chain(pc.local_sgd(2), pc.ring_reduce())
+
+
+def build(mesh=None, wrapper="plain"):
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+    if mesh is not None:
+        fully_shard(model, mesh=mesh)
+    model = DistributedDataParallel(model) if wrapper.startswith("ddp") else model
+    return model, torch.optim.AdamW(model.parameters())
+
+
+def train(model, optimizer, rank, steps=3):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(torch.full((2, 8), 1.0 + rank)).square().mean().backward()
+        optimizer.step()
+
+
+def watch(model, optimizer, handle):
+    """Return weak references to a trial's objects, and to the memory of its tensors."""
+    params = list(model.parameters())
+    moments = [state["exp_avg"] for state in optimizer.state.values()]
+    tensors = [*params, *moments, *(param.grad for param in params if param.grad is not None)]
+    storages = [getattr(each, "_local_tensor", each).untyped_storage() for each in tensors]
+    return [weakref.ref(each) for each in (*model.modules(), optimizer, handle, *storages)]
+
+
+def list_alive(references):
+    return [type(each()).__name__ for each in references if each() is not None]
+
+
+def assert_trials_are_freed(rank, wrapper, kind, mesh=None, **options):
+    earlier = []
+
+    def run_trial():
+        model, optimizer = build(mesh, wrapper)
+        handle = pc.attach(PIPELINES[kind], model, None if kind == "no optimizer" else optimizer, **options)
+        assert list_alive(earlier) == []
+        train(model, optimizer, rank, 4)
+        earlier.extend(watch(model, optimizer, handle))
+
+    with count_collections():
+        for _ in range(TRIALS):
+            run_trial()
+
+
+@on_ranks(2, wrapper=("plain", "ddp", "fsdp"), kind=tuple(PIPELINES))
+def test_no_earlier_trial_is_alive_after_attach(rank, n, wrapper, kind):
+    shape = (n, 1) if kind in ("diloco", "local sgd") else (n,)
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+    assert_trials_are_freed(rank, wrapper, kind, mesh if wrapper == "fsdp" else None)
+
+
+@on_ranks(4, wrapper=("hsdp", "ddp on nodes"), kind=("stateful", "no optimizer", "diloco"))
+def test_no_earlier_trial_is_alive_on_two_levels(rank, n, wrapper, kind):
+    if wrapper == "hsdp":
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicas", "shards"))
+        assert_trials_are_freed(rank, wrapper, kind, mesh)
+    else:
+        with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)):
+            assert_trials_are_freed(rank, wrapper, kind, group="nodes")
+
+
+@on_ranks(2, wrapper=("plain", "ddp"), kind=("stateful", "diloco"))
+def test_a_loop_that_keeps_its_handle_frees_the_previous_trial_in_the_first_backward_pass(rank, n, wrapper, kind):
+    earlier = []
+    with count_collections() as collections:
+        for _ in range(TRIALS):
+            model, optimizer = build(None, wrapper)
+            handle = pc.attach(PIPELINES[kind], model, optimizer)
+            model(torch.full((2, 8), 1.0 + rank)).sum().backward()
+            assert list_alive(earlier) == []
+            collections.clear()
+            optimizer.step()
+            train(model, optimizer, rank)
+            assert not collections
+            earlier += watch(model, optimizer, handle)
+
+
+@on_ranks(2)
+def test_trials_that_fail_in_their_first_forward_pass_are_freed_beside_a_lasting_model(rank, n):
+    earlier = []
+
+    def run_trial():
+        model, optimizer = build()
+        handles = [pc.attach(STATEFUL, layer) for layer in model]
+        assert list_alive(earlier) == []
+        earlier.extend(watch(model, optimizer, handles[0]))
+        with suppress(RuntimeError):
+            model(torch.ones(2, 7))
+
+    with count_collections():
+        pc.attach(STATEFUL, lasting := nn.Linear(2, 2))
+        for _ in range(TRIALS):
+            run_trial()
+        del lasting
+
+
+@on_ranks(2)
+def test_many_submodules_share_two_collections_and_stay_attached_without_their_handles(rank, n):
+    model = nn.ModuleList(nn.Linear(1, 1, bias=False) for _ in range(8))
+    with count_collections() as collections:
+        for layer in model:
+            pc.attach("ring_reduce()", layer)
+        assert len(collections) == 1
+        for _ in range(2):
+            model.zero_grad()
+            sum(layer(torch.tensor([1.0 + rank])) for layer in model).backward()
+        assert len(collections) == 2
+    assert [layer.weight.grad.item() for layer in model] == [1.5] * 8
+
+
+@on_ranks(2, wrapper=("plain", "ddp"), exported=("attached model", "copy after remove"))
+def test_a_model_under_local_steps_exports_with_cloudpickle(rank, n, wrapper, exported):
+    model, optimizer = build(None, wrapper)
+    handle = pc.attach(DILOCO, model, optimizer)
+    train(model, optimizer, rank)
+    handle.finish()
+    module = getattr(model, "module", model)
+    if exported == "copy after remove":
+        module = copy.deepcopy(module)
+        handle.remove()
+    data = cloudpickle.dumps(module)
+    assert b"ptcollect." not in data
+    loaded, inputs = pickle.loads(data), torch.arange(8.0)
+    loaded.load_state_dict(loaded.state_dict())
+    assert loaded.state_dict().keys() == module.state_dict().keys()
+    assert torch.equal(loaded(inputs), module(inputs))
