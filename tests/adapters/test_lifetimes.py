@@ -150,3 +150,22 @@ def test_a_model_under_local_steps_exports_with_cloudpickle(rank, n, wrapper, ex
     loaded.load_state_dict(loaded.state_dict())
     assert loaded.state_dict().keys() == module.state_dict().keys()
     assert torch.equal(loaded(inputs), module(inputs))
+
+
+@on_ranks(2, pipeline=("sqrt8", STATEFUL))
+def test_no_earlier_trial_is_alive_after_overlap(rank, n, pipeline):
+    earlier = []
+
+    def run_trial():
+        model, optimizer = build()
+        handle = pc.overlap(pipeline, model, replicas="broadcast")
+        assert list_alive(earlier) == []
+        for _ in range(3):
+            with handle:
+                model(torch.full((2, 8), 1.0 + rank)).sum().backward()
+            optimizer.step()
+        earlier.extend(watch(model, optimizer, handle))
+
+    with count_collections():
+        for _ in range(TRIALS):
+            run_trial()
