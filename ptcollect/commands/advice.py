@@ -19,13 +19,15 @@ because it uses shared memory.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from ptcollect.commands.candidates import Candidate
 from ptcollect.commands.choices import Choice, build_choice, build_one_node
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.commands.job import GPU_BYTES, PlanJob
+from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.quantities import duration, format_gigabytes
 from ptcollect.commands.steps_to_loss import ALLOWANCES, DILOCO, FINE_TUNING, FROM_SCRATCH
 
@@ -41,8 +43,13 @@ _WITHOUT_GATHERS = (
     "times as fast as its row says. To compare, run again with --wrapper ddp, and one GPU's step time as --compute."
 )
 
-Remark = tuple[Choice, str]
-"""A passage of the advice, after the choice that it is about."""
+
+class Remark(NamedTuple):
+    """A passage of the advice, and the choice that it is about."""
+
+    choice: Choice
+    text: str
+    recommends: bool = False
 
 
 def choose(choices: Sequence[Choice]) -> Choice:
@@ -60,30 +67,31 @@ def advise(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Ite
     """Yield the advice, given the table's `rows` and the pipelines that the user has `named`."""
     choices = list_choices(job, rows, named)
     stock = choices[0]
-    fitting = [choice for choice in choices if choice.fits(stock)]
-    if not stock.fits(stock):
-        yield stock, _describe_overflow(job, stock)
+    fitting = [choice for choice in choices if choice.fits(stock, job.gpu_memory)]
+    if stock not in fitting:
+        yield Remark(stock, _describe_overflow(job, stock))
     if not fitting:
-        best = choose([choice for choice in choices if choice.shards == stock.shards])
-        yield best, f"If your GPUs can hold it, the best choice is {best.name}, at {duration(best.seconds)} per step."
+        size = format_gigabytes(min(choice.gpu_bytes for choice in choices))
+        yield Remark(stock, f"None of the compared choices fits. The smallest needs {size} GB, plus activations.")
         return
 
     remarks = list(_recommend(fitting, stock))
-    advised = [choice for choice, _ in remarks]
+    advised = [remark.choice for remark in remarks]
     yield from remarks
     while remarks:  # for smaller GPUs, down to the user's own layout
-        shards = min(choice.shards for choice, _ in remarks)
+        shards = min(remark.choice.shards for remark in remarks)
         remarks = list(_recommend([choice for choice in fitting if choice.shards > shards], stock))
-        for choice, text in remarks:
+        for choice, text, _ in remarks:
             if choice not in advised:
                 advised.append(choice)
-                yield choice, f"If you need the model sharded over {choice.shards} GPUs:\n{text}"
+                condition = f"If you need the model sharded over {choice.shards} GPUs:"
+                yield Remark(choice, f"{condition}\n{text}", recommends=True)
     yield from _compare_alternatives(advised, fitting)
     ddp = next((choice for choice in fitting if choice.shards < stock.shards), None)
     if job.wrapper == "hsdp" and ddp is not None:  # the share of the gathers in --compute is unknown
-        yield ddp, _WITHOUT_GATHERS.format(format_gigabytes(ddp.gpu_bytes))
+        yield Remark(ddp, _WITHOUT_GATHERS.format(format_gigabytes(ddp.gpu_bytes)))
     if sqrt4 := next((choice for choice in advised if choice.row.name == "sqrt4"), None):
-        yield sqrt4, _UNDER_MUON
+        yield Remark(sqrt4, _UNDER_MUON)
 
 
 def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> list[Choice]:
@@ -105,20 +113,22 @@ def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) 
 def _list_for_layout(job: PlanJob, user_wrapper: str, names: list[str], rows: Sequence[Candidate]) -> list[Choice]:
     by_name = {row.name: row for row in rows if row.weights is None}
     choices = [build_choice(job, by_name[STOCK], user_wrapper)]
+    layout_stock = None if job.wrapper == user_wrapper else choices[0]
     if job.spans_nodes or job.wrapper == "ddp":
         choices.append(build_one_node(job, user_wrapper))
     for name in dict.fromkeys(names):
         if name not in by_name and _is_worth_planning(job, name, choices):
-            (by_name[name],) = job.predict_rows([name], with_stock=False)
+            # On CPUs, the peak memory is estimated only together with the warnings.
+            (by_name[name],) = job.predict_rows([name], warn=not job.on_gpus, with_stock=False)
         if name in by_name:
-            choices.append(build_choice(job, by_name[name], user_wrapper))
+            choices.append(replace(build_choice(job, by_name[name], user_wrapper), layout_stock=layout_stock))
     return choices
 
 
 def _is_worth_planning(job: PlanJob, name: str, choices: list[Choice]) -> bool:
     """Return whether the advice could mention this pipeline if its traffic were free. Planning it takes seconds."""
     stock, *others = choices
-    rivals = [choice for choice in others if choice.fits(stock) and choice.shards == stock.shards]
+    rivals = [choice for choice in others if choice.fits(stock, job.gpu_memory) and choice.shards == stock.shards]
     best = choose([stock, *(choice for choice in rivals if choice.row.name != FINE_TUNING)])
     required_gain = MIN_BREAK_EVEN if name == DILOCO else ALLOWANCES.get(name, 1)
     return best.allowance * best.seconds > required_gain * job.compute
@@ -130,40 +140,58 @@ def _recommend(choices: list[Choice], stock: Choice) -> Iterator[Remark]:
     best = choose([choice for choice in choices if choice.row.name != FINE_TUNING])
     for_tuning = choose([choice for choice in choices if choice.row.name not in FROM_SCRATCH])
     if best is for_tuning:
-        yield best, f"Use {_describe_choice(best, stock)}"
+        yield Remark(best, f"Use {_describe_choice(best, stock)}", recommends=True)
     else:
-        yield best, f"To train from scratch, use {_describe_choice(best, stock)}"
-        yield for_tuning, f"To fine-tune, use {_describe_choice(for_tuning, stock)}"
+        yield Remark(best, f"To train from scratch, use {_describe_choice(best, stock)}", recommends=True)
+        yield Remark(for_tuning, f"To fine-tune, use {_describe_choice(for_tuning, stock)}", recommends=True)
 
 
 def _compare_alternatives(advised: list[Choice], choices: list[Choice]) -> Iterator[Remark]:
     best = advised[0]
     safe = choose([choice for choice in choices if choice.allowance == 1])
     if safe not in advised:
-        yield safe, f"The best choice that needs no extra steps is {safe.name}, at {duration(safe.seconds)} per step."
+        text = f"The best choice that needs no extra steps is {safe.name}, at {duration(safe.seconds)} per step."
+        yield Remark(safe, text)
     for choice in choices:
         if choice in (*advised, safe):  # already mentioned
             continue
         time, gain = duration(choice.seconds), best.allowance * best.seconds / choice.seconds
         if choice.name in ("one node", "one GPU", "one rank") and choice.seconds < best.seconds:
-            yield choice, f"The same global batch would take only {time} on {choice.name}."
+            yield Remark(choice, f"The same global batch would take only {time} on {choice.name}.")
         if choice.name == DILOCO and gain > MIN_BREAK_EVEN:
             text = f"{DILOCO} takes {time}, and wins if it needs under {gain:.3g} times the steps."
-            yield choice, f"{text} The advice assumes {choice.allowance:.2g} times."
+            yield Remark(choice, f"{text} The advice assumes {choice.allowance:.2g} times.")
 
 
 def _describe_choice(choice: Choice, stock: Choice) -> str:
     ratio = f"{choice.seconds / stock.seconds:.2g} of the stock setting's {duration(stock.seconds)}"
     comparison = "and no other choice saves enough time" if choice is stock else ratio
     memory = f"It needs {format_gigabytes(choice.gpu_bytes)} GB per GPU, plus activations. " if choice.gpu_bytes else ""
-    text = f"{choice.name}: {duration(choice.seconds)} per step, {comparison}.\n{memory}{choice.cost}"
+    headline = f"{choice.name}: {duration(choice.seconds)} per step, {comparison}."
+    text = "\n".join([headline, *_split_gain(choice, stock), f"{memory}{choice.cost}"])
     return "\n  ".join([text.strip(), *choice.code.splitlines()])
 
 
+def _split_gain(choice: Choice, stock: Choice) -> Iterator[str]:
+    """If `choice` changes the layout, yield a line on how much of its gain is the layout's and how much ptcollect's."""
+    if (layout_stock := choice.layout_stock) is not None:
+        layout_gain, own_gain = stock.seconds - layout_stock.seconds, layout_stock.seconds - choice.seconds
+        saving = duration(layout_gain) if layout_gain > 0 else "nothing"
+        text = f"The layout alone saves {saving}: {layout_stock.name} takes {duration(layout_stock.seconds)}."
+        yield f"{text} ptcollect saves {own_gain / layout_stock.seconds:.0%} of that time, or {duration(own_gain)}."
+    elif choice.row.name == STOCK and choice is not stock:
+        yield "The gain does not need ptcollect."
+
+
 def _describe_overflow(job: PlanJob, stock: Choice) -> str:
-    fix = "Shard it over more GPUs." if job.wrapper == "fsdp" else "Shard it over all GPUs, with --wrapper fsdp."
-    if replace(job, micro_batches=1).predict_gpu_bytes() < GPU_BYTES:
+    sharded_bytes = replace(job, wrapper="fsdp", micro_batches=1).predict_gpu_bytes()
+    if sharded_bytes >= job.gpu_memory:
+        gpus = math.ceil(job.world * sharded_bytes / ((1 - ACTIVATION_SHARE) * job.gpu_memory))
+        fix = f"Shard it over more GPUs, about {gpus} with --wrapper fsdp, or train fewer parameters, as LoRA does."
+    elif job.wrapper == "fsdp":
         fix = "To keep the gradients sharded, reduce them in every backward pass. "
         fix += "Then omit --micro-batches, and pass the time of one micro-batch as --compute."
+    else:
+        fix = f"Shard it over all GPUs, with --wrapper fsdp, to need as little as {format_gigabytes(sharded_bytes)} GB."
     size = format_gigabytes(stock.gpu_bytes)
-    return f"Your job needs {size} GB per GPU, and does not fit in {GPU_BYTES / 1e9:.0f} GB. {fix}"
+    return f"Your job needs {size} GB per GPU, and does not fit in {format_gigabytes(job.gpu_memory)} GB. {fix}"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from ptcollect.commands.candidates import Candidate, as_code, needs_nodes, one_rank_alone
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.commands.job import GPU_BYTES, PlanJob
+from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.steps_to_loss import ALLOWANCES, FINE_TUNING
 from ptcollect.stages.inputs import runs_on_weights
 
@@ -33,7 +33,6 @@ _ACCUMULATION = {
     "hsdp": "# Before each micro-batch: model.set_requires_all_reduce(is_last)",
     "fsdp": "# Before each micro-batch: model.set_requires_gradient_sync(is_last)",
 }
-_ACTIVATION_BYTES = 16e9
 
 
 @dataclass(frozen=True)
@@ -49,11 +48,13 @@ class Choice:
     row: Candidate = field(default_factory=lambda: one_rank_alone(1))
     gpu_bytes: float = 0.0
     shards: int = 1
+    layout_stock: Choice | None = None
+    """The stock setting of its layout, if this choice is a pipeline in another layout than the user's."""
 
-    def fits(self, stock: Choice) -> bool:
+    def fits(self, stock: Choice, gpu_memory: float) -> bool:
         """Return whether it leaves room for activations on a GPU, or half as much as the user's `stock` setting."""
-        stock_room = max(GPU_BYTES - stock.gpu_bytes, 0.0)
-        return GPU_BYTES - self.gpu_bytes > min(_ACTIVATION_BYTES, stock_room / 2)
+        stock_room = max(gpu_memory - stock.gpu_bytes, 0.0)
+        return gpu_memory - self.gpu_bytes > min(ACTIVATION_SHARE * gpu_memory, stock_room / 2)
 
 
 def build_choice(job: PlanJob, row: Candidate, user_wrapper: str) -> Choice:

@@ -16,7 +16,7 @@ from ptcollect.commands.gpu_candidates import STOCK, compare_on_gpus, make_unifo
 from ptcollect.interpreters.planning.gpu_step import StepCompute
 from ptcollect.interpreters.planning.link import Link
 
-GPU_BYTES = 80e9
+ACTIVATION_SHARE = 0.2  # of a GPU's memory
 # CPU seconds per parameter. Over TCP, gloo's all-reduce was measured at 4.1 to 4.5 ns, and "sqrt8" at 3.1 to 3.4.
 _TCP_SECONDS, _TCP_CODEC_SECONDS = 4.3e-9, 3.3e-9
 _LOOPBACK_SECONDS, _SHARED_MEMORY_SECONDS = 2.5e-9, 0.5e-9  # DDP and pipelines on one host, fitted to link_speed.json
@@ -26,7 +26,7 @@ _BUCKET_ELEMENTS = 25 * 2**20 // 4  # DDP's default
 
 @dataclass(frozen=True)
 class PlanJob:
-    """A model on a cluster. Apart from `on_gpus`, the fields are the arguments of `compare_on_gpus`."""
+    """A model on a cluster. Apart from `on_gpus` and `gpu_memory`, the fields are arguments of `compare_on_gpus`."""
 
     on_gpus: bool
     params: int
@@ -41,6 +41,8 @@ class PlanJob:
     link: Link
     memory_bandwidth: float
     codec_speed: Path | None
+    gpu_memory: float
+    """The bytes that one GPU can hold."""
 
     @property
     def node_size(self) -> int:
@@ -80,11 +82,33 @@ class PlanJob:
     def predict_rows(self, names: Iterable[str], *, warn: bool = False, with_stock: bool = True) -> list[Candidate]:
         """Return the rows of these pipelines, and on GPUs that of the stock setting, fastest first."""
         pipelines = ((name, read_pipeline(name)) for name in names)
-        options = dict(vars(self))
-        if options.pop("on_gpus"):
-            return compare_on_gpus(pipelines, **options, warn=warn, with_stock=with_stock)
-        cpu_options = {key: options[key] for key in ("params", "world", "link", "codec_speed", "ranks_per_node")}
-        return compare(pipelines, **cpu_options, warn=warn)
+        if not self.on_gpus:
+            return compare(
+                pipelines,
+                self.params,
+                world=self.world,
+                link=self.link,
+                codec_speed=self.codec_speed,
+                ranks_per_node=self.ranks_per_node,
+                warn=warn,
+            )
+        return compare_on_gpus(
+            pipelines,
+            self.params,
+            world=self.world,
+            link=self.link,
+            compute=self.compute,
+            memory_bandwidth=self.memory_bandwidth,
+            wrapper=self.wrapper,
+            param_dtype=self.param_dtype,
+            weights=self.weights,
+            codec_speed=self.codec_speed,
+            ranks_per_node=self.ranks_per_node,
+            warn=warn,
+            micro_batches=self.micro_batches,
+            frozen_params=self.frozen_params,
+            with_stock=with_stock,
+        )
 
     def predict_step(self, row: Candidate) -> float:
         """Return the step time of `row`, including the overlap and the CPU time that a CPU row leaves out."""
@@ -120,14 +144,14 @@ class PlanJob:
             return node, replace(one_rank_alone(1), name=STOCK)
         (row,) = replace(node, compute=node.compute / reductions).predict_rows([] if self.on_gpus else ["dense"])
         totals = {key: reductions * getattr(row, key) for key in ("seconds", "bytes", "messages")}
-        return node, replace(row, name=STOCK, **totals)
+        return node, replace(row, name=STOCK, peak_bytes=0, **totals)
 
     def list_less_sharded(self) -> Iterator[PlanJob]:
         """Yield the same job under HSDP and under DDP, if these shard the model less and it still fits a GPU."""
         hsdp = replace(self, wrapper="hsdp", weights=None)
-        if 1 < hsdp.shards < self.shards and hsdp.predict_gpu_bytes() < GPU_BYTES:
+        if 1 < hsdp.shards < self.shards and hsdp.predict_gpu_bytes() < self.gpu_memory:
             node, row = self.shrink_to_node(self.node_size, 1)
             yield replace(hsdp, compute=node.predict_step(row))
         ddp = replace(self, wrapper="ddp", weights=None)  # HSDP's compute time is an upper bound for DDP's
-        if self.wrapper != "ddp" and ddp.predict_gpu_bytes() < GPU_BYTES:
+        if self.wrapper != "ddp" and ddp.predict_gpu_bytes() < self.gpu_memory:
             yield ddp

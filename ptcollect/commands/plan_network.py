@@ -55,7 +55,10 @@ class NetworkOptions:
             return self._build_from_options(world)
         if measured := read_json(self.file, read_measured_network):
             return self._build_from_bench(measured, world)
-        link = Link.load(self.file)
+        try:
+            link = Link.load(self.file)
+        except TypeError as error:  # a value in the file has the wrong type
+            raise ValueError(str(error)) from error
         if isinstance(link, TwoLevel) or not link.alike:
             return JobNetwork(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE), {})
         network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)

@@ -5,14 +5,28 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
+from ptcollect.commands.advice import Remark
 from ptcollect.commands.choices import Choice
-from ptcollect.commands.job import GPU_BYTES, PlanJob
+from ptcollect.commands.gpu_candidates import STOCK
+from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.quantities import duration, format_gigabytes, format_number
 from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 
 WIDTH = 80
 MAX_NAME_LENGTH = len("recipes.sparse_loco(10)")
+
+
+def arrange_rows(choices: Sequence[Choice], advice: Sequence[Remark], *, by_loss: bool) -> list[Choice]:
+    """Return `choices` and those that `advice` mentions: the advised ones, the stock settings, and then the others."""
+    advised = [remark.choice for remark in advice if remark.recommends]
+    mentioned = [remark.choice for remark in advice]
+    mentioned += [choice.layout_stock for choice in mentioned if choice.layout_stock is not None]
+    by_name = {choice.name: choice for choice in (*choices, *mentioned)}
+    others = sorted((choice for choice in by_name.values() if choice not in advised), key=lambda choice: choice.seconds)
+    if by_loss:
+        others.sort(key=estimate_time_to_loss)
+    return advised + sorted(others, key=lambda choice: choice.row.name != STOCK)
 
 
 def format_table(choices: Sequence[Choice], stock: Choice | None, *, by_loss: bool, on_gpus: bool) -> str:
@@ -24,7 +38,8 @@ def format_table(choices: Sequence[Choice], stock: Choice | None, *, by_loss: bo
     for choice in choices:
         row = choice.row
         marks = ("*" if row.pipeline.period > 1 else "") + ("!" if row.warnings else "")
-        cpu_memory = "unknown" if row.total_bytes is None else format_number(row.total_bytes / 1e6)
+        bound = ">" if row.total_bytes is None else ""  # only the state is known if the ranks behave differently
+        cpu_memory = bound + format_number((row.total_bytes or row.state_bytes) / 1e6)
         cells = [
             f"{choice.name} {marks}".rstrip(),
             duration(choice.seconds),
@@ -73,8 +88,10 @@ def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool)
     """Yield the assumptions that can change the advice. `defaults` has the values of the options not given."""
     if job.on_gpus:
         yield "The times are predictions; no GPU was measured. The defaults describe A100s."
-        yield f"A GPU has {GPU_BYTES / 1e9:.0f} GB. If yours has less, check the Memory column."
+        yield f"A GPU has {format_gigabytes(job.gpu_memory)} GB; see --gpu-memory."
         yield "Memory includes AdamW's state, but no activations."
+        room = format_gigabytes(ACTIVATION_SHARE * job.gpu_memory)
+        yield f"Activations need {room} GB, or half of what your job leaves free, if less."
     else:
         yield "The ranks are CPUs with enough memory. For GPUs, pass --backend nccl."
     if defaults:

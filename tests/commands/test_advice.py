@@ -29,6 +29,7 @@ FINE_TUNING = 'chain(diloco(4, outer=sgd()), error_feedback(), bucketize(), comp
 STEPS = {"stock": 1, "sqrt8": 1, "sqrt4": 1.05, "recipes.diloco(20)": 2, FINE_TUNING: 2, "recipes.sparse_loco(10)": 3}
 UNITS = {"µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
 SETUPS, BATCH_SIZES = 20, 15
+NOTHING_FITS = "None of the compared choices fits."
 
 
 def read_output(options):
@@ -46,7 +47,8 @@ def read_advice(options):
 
 def read_choices(advice):
     """Return the name, the seconds and the code of each choice in `advice`."""
-    found = re.findall(r"[Uu]se (.+?): ([\d.]+) (\S+) per step.*(?:\n(?:It|This|Accumulate).*)?((?:\n  .*)*)", advice)
+    details = r"(?:\nThe (?:layout|gain).*)?(?:\n(?:It|This|Accumulate).*)?"
+    found = re.findall(rf"[Uu]se (.+?): ([\d.]+) (\S+) per step.*{details}((?:\n  .*)*)", advice)
     assert found, advice
     return [(name, float(time) * UNITS[unit], textwrap.dedent(code).strip()) for name, time, unit, code in found]
 
@@ -89,8 +91,11 @@ def draw_jobs(seed):
         job["inside-bandwidth"] = "230GB/s" if node_size == 8 else rng.choice(["4GB/s", "12GB/s"])
         job["param-dtype"] = rng.choice(["float32", "float32", "bfloat16"])
     job |= {"world": nodes * node_size, "ranks-per-node": node_size, "bandwidth": rng.choice(rates), "latency": "100us"}
+    cards = random.Random(f"cards {seed}")
     for index in range(BATCH_SIZES):
         tokens = least_tokens * 32 ** ((index + rng.random()) / BATCH_SIZES)
+        if backend == "nccl":
+            job["gpu-memory"] = f"{cards.choice([16, 24, 48, 80])}GB"
         yield job | {"compute": 6 * job["params"] * tokens / flops, "micro-batches": 1 + int(tokens // 16384)}
 
 
@@ -145,6 +150,10 @@ def count_model_bytes(job, shards, *, keeps_gradients=False):
     return (weights + gradients + moments) / shards + 2 * job["params"] * keeps_gradients
 
 
+def read_card_bytes(job):
+    return 1e9 * int(job["gpu-memory"].removesuffix("GB"))
+
+
 def read_program(code):
     """Return the number of shards that `code` makes, and its pipeline, "stock" or "one node"."""
     shards = int(match[1]) if (match := re.search(r"(\d+),?\), mesh_dim_names", code)) else 1
@@ -158,10 +167,10 @@ def predict_programs(job, advised, file):
     layouts = {1: job | {"wrapper": "ddp"}, {"ddp": 1, "hsdp": node_size, "fsdp": world}[job["wrapper"]]: job}
     if job["wrapper"] == "fsdp" and 1 < node_size < world:
         layouts[node_size] = job | {"wrapper": "hsdp", "compute": predict_node(job, 1, file)}
-    programs = {}
+    programs, card = {}, read_card_bytes(job)
     for shards, layout in layouts.items():
         model = count_model_bytes(job, shards, keeps_gradients=shards == world and job["micro-batches"] > 1)
-        if model > 80e9:
+        if model > card:
             continue
         pipelines = {name for count, name in advised if count == shards} - {"stock", "one node"}
         for name, (seconds, extra) in predict_steps(layout, {"sqrt8", *pipelines}, file).items():
@@ -169,8 +178,8 @@ def predict_programs(job, advised, file):
         if shards < world:
             batches = world // node_size if node_size < world else world
             programs[shards, "one node"] = predict_node(layout, batches, file), model
-    _, own_bytes = programs.get((max(layouts), "stock"), (None, 80e9))
-    limit = max(64e9, (own_bytes + 80e9) / 2)
+    _, own_bytes = programs.get((max(layouts), "stock"), (None, card))
+    limit = max(0.8 * card, (own_bytes + card) / 2)
     return {program: cost for program, cost in programs.items() if cost[1] < limit}
 
 
@@ -179,13 +188,14 @@ def check_on_gpus(job, advice, choices, file):
     programs = predict_programs(job, advised, file)
     own_shards = {"ddp": 1, "hsdp": job["ranks-per-node"], "fsdp": job["world"]}[job["wrapper"]]
     fits = (own_shards, "stock") in programs
-    assert ("does not fit in 80 GB" in advice) != fits, advice
+    assert (f"does not fit in {read_card_bytes(job) / 1e9:g} GB" in advice) != fits, advice
     assert any(shards == own_shards for shards, _ in advised) == fits, advice
     assert bool(advised) == bool(programs), advice
     for index, ((_, printed, code), (shards, pipeline), gigabytes) in enumerate(
         zip(choices, advised, re.findall(r"It needs ([\d.]+) GB", advice), strict=True)
     ):
         seconds, memory = programs[shards, pipeline]
+        assert memory < read_card_bytes(job), advice
         assert printed == pytest.approx(seconds, rel=0.006), advice
         assert float(gigabytes) == pytest.approx(memory / 1e9, rel=0.006, abs=0.006), advice
         steps, min_shards = STEPS.get(pipeline, 1), shards if index else 1
@@ -201,7 +211,8 @@ def check_on_gpus(job, advice, choices, file):
 def check_advice(job, file):
     """Check the advice for `job` against its table and each choice that needs no extra steps; return its choices."""
     table, advice = read_output(format_options(job))
-    choices = [] if "If your GPUs can hold it" in advice else read_choices(advice)
+    choices = [] if NOTHING_FITS in advice else read_choices(advice)
+    assert list(table)[: len(choices)] == [name for name, _, _ in choices], advice
     for name, seconds, code in choices:
         _, pipeline = read_program(code)
         steps = STEPS.get(pipeline, 1)
@@ -370,7 +381,27 @@ def test_unsharded_gradients_count_only_where_fsdp_skips_the_reduction():
 def test_nothing_is_advised_for_a_model_that_does_not_fit():
     advice = read_advice("--backend nccl --params 1k --frozen-params 28B --world 2 --compute 1s --pipelines dense")
     assert re.search(r"needs 112 GB per GPU, and does not fit.*--wrapper fsdp", advice)
+    assert NOTHING_FITS in advice
     assert "Use " not in advice
+
+
+SHARDED = "--backend nccl --world 8 --ranks-per-node 4 --bandwidth 10gbit --wrapper fsdp --pipelines sqrt8"
+
+
+def test_a_smaller_gpu_gets_a_layout_that_fits_it():
+    job = f"{SHARDED} --params 1M --frozen-params 12B --inside-bandwidth 4GB/s --compute 1.1s"
+    for option, gigabytes in ("", 48), ("--gpu-memory 24GB", 12), ("--gpu-memory 14GB", 6):  # DDP, HSDP and FSDP2
+        assert re.search(r"It needs (\S+) GB", read_advice(f"{job} {option}"))[1] == str(gigabytes)
+
+
+def test_the_gain_of_another_layout_is_not_credited_to_the_codec():
+    job = f"{SHARDED} --params 3B --inside-bandwidth 12GB/s --compute 17.6s --micro-batches 8 --gpu-memory 24GB"
+    table, advice = read_output(job)
+    assert advice.startswith("Use HSDP with sqrt8")
+    stock, layout, advised = (table[name] for name in ("the stock setting", "stock HSDP", "HSDP with sqrt8"))
+    found = re.search(r"alone saves (\S+) s: stock HSDP takes (\S+) s. ptcollect saves (\d+)% .* or (\S+) s", advice)
+    expected = [stock - layout, layout, 100 * (1 - advised / layout), layout - advised]
+    assert list(map(float, found.groups())) == pytest.approx(expected, rel=0.05)
 
 
 def test_the_break_even_point_of_local_steps_is_printed_where_they_lose():

@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest import mock
 
 import pytest
 
@@ -96,6 +97,37 @@ def test_times_are_formatted_without_scientific_notation():
 def test_the_output_names_the_device_that_it_assumes(run_plan):
     for job, device in (("cpu", "CPUs.*pass --backend nccl"), ("fsdp", "A100s.*\n.*80 GB.*\n.*AdamW.*no activations")):
         assert re.search(f"\nAssumptions:\n.*{device}", run_plan(JOBS[job], "--pipelines", "dense")[1])
+
+
+def test_the_memory_of_an_advised_row_on_cpus_does_not_depend_on_whether_it_was_named(run_plan):
+    job = "--params 1M --world 2 --bandwidth 100mbit --latency 0s --compute 137ms --pipelines"
+    unnamed, named = (re.search(r"---\n(sqrt4 .*)", run_plan(job, name)[1])[1].split() for name in ("sqrt8", "sqrt4"))
+    assert unnamed == named
+    assert float(unnamed[6]) >= 4  # the float32 result
+
+
+def test_the_extra_steps_of_rare_rounds_are_those_in_the_manual(run_plan):
+    _, output = run_plan("--params 10k --world 8 --pipelines recipes.diloco(500)")
+    percent = int(re.search(r"\nrecipes.diloco\(500\) .* (\d+)%\n", output)[1])
+    page = (DOCS / "planning.md").read_text(encoding="utf-8")
+    assert f"{1 + percent / 100:.2f} on 8 ranks, which the table prints as {percent} %" in page
+
+
+@pytest.mark.parametrize("size", ["24", "0GB", "large"])
+def test_an_invalid_gpu_memory_is_a_usage_error(size):
+    result = invoke(plan, *JOBS["ddp"].split(), "--gpu-memory", size)
+    assert result.exit_code == 2
+    assert "--gpu-memory: expected" in result.output
+
+
+def test_gpu_memory_is_reported_as_unused_on_cpus(run_plan):
+    assert "Not used: --gpu-memory" in run_plan(JOBS["cpu"], "--pipelines", "dense", "--gpu-memory", "24GB")[1]
+
+
+@pytest.mark.parametrize(("place", "error"), [("job.compare_on_gpus", TypeError()), ("plan.advise", ValueError())])
+def test_an_internal_error_is_not_reported_as_an_invalid_value(place, error):
+    with mock.patch(f"ptcollect.commands.{place}", side_effect=error):
+        assert invoke(plan, *JOBS["ddp"].split(), "--pipelines", "dense").exception is error
 
 
 def test_the_manual_shows_real_output():
