@@ -110,7 +110,7 @@ def test_the_extra_steps_of_rare_rounds_are_those_in_the_manual(run_plan):
     _, output = run_plan("--params 10k --world 8 --pipelines recipes.diloco(500)")
     percent = int(re.search(r"\nrecipes.diloco\(500\) .* (\d+)%\n", output)[1])
     page = (DOCS / "planning.md").read_text(encoding="utf-8")
-    assert f"{1 + percent / 100:.2f} on 8 ranks, which the table prints as {percent} %" in page
+    assert f"{1 + percent / 100:.2f} for 8 replicas, which the table prints as {percent} %" in page
 
 
 @pytest.mark.parametrize("size", ["24", "0GB", "large"])
