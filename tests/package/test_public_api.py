@@ -3,6 +3,7 @@
 python -m tests.package.test_public_api
 """
 
+import ast
 import inspect
 import json
 import pkgutil
@@ -119,11 +120,20 @@ def test_a_mock_of_a_pipeline_has_the_names_that_programs_log():
     assert all(hasattr(mocked, name) for name in ("name", "period", "state_names"))
 
 
-@pytest.mark.parametrize("kind", [pc.Transform, pc.Pipeline, pc.Codec, pc.codecs.BlockCodec])
+def list_assigned_attributes(kind):
+    """Return the attributes that the methods of `kind` and its bases assign on an instance or on a subclass."""
+    sources = [inspect.getsource(base) for base in kind.__mro__ if base.__module__.startswith("ptcollect")]
+    nodes = [node for source in sources for node in ast.walk(ast.parse(source))]
+    targets = [node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)]
+    return {node.attr for node in targets if ast.unparse(node.value) in ("self", "cls")}
+
+
+@pytest.mark.parametrize("kind", [pc.Transform, pc.Pipeline, pc.Codec, pc.codecs.BlockCodec, pc.topologies.Topology])
 def test_the_classes_that_users_subclass_gain_no_name_that_an_option_could_have(kind):
     known = json.loads(INHERITED.read_text())[kind.__name__].split()
-    added = {name for name in list_members(kind) if not name.startswith("_")}.difference(known)
-    assert not added, f"a user's subclass may have such a member; add an underscore, or list it in {INHERITED.name}"
+    names = list_members(kind) | list_assigned_attributes(kind)
+    added = {name for name in names if not name.startswith("_")}.difference(known)
+    assert not added, "a user's subclass may already have such a member; begin its name with an underscore"
 
 
 def test_a_custom_stage_lists_what_its_class_adds():
