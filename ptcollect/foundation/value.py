@@ -142,18 +142,18 @@ def canonical(value: Any, *, reads_devices: bool = True) -> str:
     """
     kind, describe = type(value), functools.partial(canonical, reads_devices=reads_devices)
     name = f"{kind.__module__}.{kind.__qualname__}"
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):  # first, because a stage is also callable
         fields = (f"{f.name}={describe(getattr(value, f.name))}" for f in dataclasses.fields(value) if f.compare)
         derived = value._describe_derived() if isinstance(value, Value) else ""
         return f"{name}({','.join(fields)}){derived}"
-    if isinstance(value, enum.Enum):
+    if isinstance(value, enum.Enum):  # before its base, such as int; a combination of flags can have no name
         return f"{name}.{value.name}" if value.name else f"{name}({describe(value.value)})"
     if isinstance(value, dict):
         return "{" + ",".join(f"{describe(k)}:{describe(v)}" for k, v in value.items()) + "}"
     if isinstance(value, (list, tuple)):
-        return "(" + ",".join(describe(v) for v in value) + ")"
-    if isinstance(value, (set, frozenset)):
-        return "{" + ",".join(sorted(describe(v) for v in value)) + "}"
+        return "(" + ",".join(map(describe, value)) + ")"
+    if isinstance(value, (set, frozenset)):  # its order differs between processes
+        return "{" + ",".join(sorted(map(describe, value))) + "}"
     if isinstance(value, float):
         return value.hex()
     if value is None or isinstance(value, (str, int, bytes)):
@@ -165,11 +165,17 @@ def canonical(value: Any, *, reads_devices: bool = True) -> str:
     if callable(value):
         module = getattr(value, "__module__", "")  # a method such as Tensor.clone has none
         return f"{module}.{value.__qualname__}" if hasattr(value, "__qualname__") else name
+    return _describe_as_pickled(value, name, describe)
+
+
+def _describe_as_pickled(value: Any, name: str, describe: Callable[[Any], str]) -> str:
+    """Describe an object of the type `name` by the parts from which pickle would rebuild it."""
     try:
-        reduce = copyreg.dispatch_table.get(kind)
+        reduce = copyreg.dispatch_table.get(type(value))
         parts = value.__reduce_ex__(2) if reduce is None else reduce(value)
-        if isinstance(parts, str):
+        if isinstance(parts, str):  # the name of a global, such as a dtype
             return f"{name}:{parts}"
+        # A constructor, its arguments and a state, and then iterators over the items of a list and of a dict.
         made_by, contents = parts[:3], [list(items) for items in parts[3:5] if items is not None]
         return f"{name}:{describe((*made_by, *contents))}"
     except (TypeError, RecursionError, PipelineError) as error:

@@ -1,4 +1,9 @@
-"""Run a pipeline on gradients plus residuals and collect its compression errors, for `error_feedback`."""
+"""Run a pipeline on gradients plus residuals and collect its compression errors, for `error_feedback`.
+
+A leaf is *narrow* if its dtype has less precision than its residual, as bfloat16 has. Its result is computed in the
+residual's dtype and then rounded, and that rounding error belongs in the residual too. A reducer does this for 16-bit
+leaves, bucket by bucket. Any other narrow leaf is *widened*: converted here, and rounded here afterwards.
+"""
 
 from __future__ import annotations
 
@@ -45,36 +50,42 @@ async def apply_with_residuals(
         records_rounding: returns whether this rank's errors include the rounding of results to a narrow dtype.
     """
     paths = set(addends)
-    narrow = [path for path, leaf in tree.items() if leaf.dtype not in _RESIDUAL_DTYPES and path in paths]
-    rounds_in_buckets = bool(narrow) and _rounds_in_buckets(inner, context)
-    adds_rounding = bool(narrow) and records_rounding(inner, context)
-    if rounds_in_buckets:
-        narrow = [path for path in narrow if tree[path].dtype not in HALVES]
-    inputs = _widen_leaves(tree, narrow) if narrow else tree
+    narrow = {path for path, leaf in tree.items() if leaf.dtype not in _RESIDUAL_DTYPES and path in paths}
+    residuals = Residuals(addends, leaf_scale=context.wire.leaf_scale, owed_is_temporary=isinstance(addends, Waiting))
+    widened, adds_rounding = narrow, False
+    if narrow:
+        adds_rounding = records_rounding(inner, context)
+        if _rounds_in_buckets(inner, context):
+            residuals.records_rounding = adds_rounding
+            widened = {path for path in narrow if tree[path].dtype not in HALVES}
 
-    residuals = Residuals(
-        addends,
-        leaf_scale=context.wire.leaf_scale,
-        owed_is_temporary=isinstance(addends, Waiting),
-        records_rounding=adds_rounding if rounds_in_buckets else None,
-    )
-    if make_residual is not None:  # the error of a narrow leaf is complete only when its result has been rounded
-        residuals.kept_as = lambda path, error: error if path in narrow else make_residual(path, error)
-    elif not narrow:
+    if make_residual is not None:  # the error of a widened leaf is complete only when its result has been rounded
+        residuals.kept_as = lambda path, error: error if path in widened else make_residual(path, error)
+    elif not widened:  # the reducer's errors are the final residuals, so it may choose their memory and their layout
         residuals.reuse = context.reuse
         residuals.keeps_spans = context.call.options.keeps_spans and reaches_reducer(inner)
+    inputs = _widen_leaves(tree, widened) if widened else tree
     result, next_state = await inner.apply(inputs, state, context.replace(residuals=residuals))
 
+    # The remaining errors have not passed through `kept_as`.
     lossless = paths - residuals.owed.keys() - residuals.dropped.keys()  # nothing was encoded, as on a single rank
     errors = {path: torch.zeros_like(tree[path], dtype=wide_dtype(tree[path].dtype)) for path in lossless}
-    errors |= {path: residuals.dropped[path] for path in narrow if path in residuals.dropped}
-    rounded = {path: _round_result(result[path], tree[path]) for path in narrow}
-    for path, leaf in rounded.items():
-        if adds_rounding and path in errors and path not in residuals.resized:
-            errors[path] = errors[path] + (result[path] - leaf.to(result[path].dtype))
+    if widened:
+        errors |= {path: error for path, error in residuals.dropped.items() if path in widened}
+        rounded = {path: _round_result(result[path], leaf) for path, leaf in tree.items() if path in widened}
+        if adds_rounding:
+            _add_rounding_errors(errors, result, rounded, residuals.resized)
+        result = result | rounded
     if make_residual is not None:
         errors = {path: make_residual(path, error) for path, error in errors.items()}
-    return result | rounded if narrow else result, residuals.dropped | errors, next_state
+    return result, residuals.dropped | errors, next_state
+
+
+def _add_rounding_errors(errors: Leaves, wide: Leaves, rounded: Leaves, resized: Collection[str]) -> None:
+    """Add what was lost in rounding the results `wide` to the entries of `errors`; see `Residuals.resized`."""
+    for path, leaf in rounded.items():
+        if path in errors and path not in resized:  # a leaf without an entry was not sent, and keeps its residual
+            errors[path] = errors[path] + (wide[path] - leaf.to(wide[path].dtype))
 
 
 def reaches_reducer(inner: Pipeline) -> bool:
@@ -97,7 +108,7 @@ def _round_result(value: Tensor, like: Tensor) -> Tensor:
     return match_strides(value.to(like.dtype) if like.is_complex() else cast_saturating(value, like.dtype), like)
 
 
-def _widen_leaves(tree: Leaves, narrow: Collection[str]) -> Donated:
-    """Return leaves that the inner pipeline may overwrite, with those in `narrow` converted to at least float32."""
+def _widen_leaves(tree: Leaves, paths: Collection[str]) -> Donated:
+    """Return leaves that the inner pipeline may overwrite, with those at `paths` converted to at least float32."""
     take = (lambda leaf: leaf) if isinstance(tree, Donated) else fresh_copy
-    return Donated({path: x.to(wide_dtype(x.dtype)) if path in narrow else take(x) for path, x in tree.items()})
+    return Donated({path: x.to(wide_dtype(x.dtype)) if path in paths else take(x) for path, x in tree.items()})

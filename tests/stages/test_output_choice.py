@@ -17,6 +17,7 @@ from ptcollect.stages.comm.chunk import Access
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.nonfinite import NonFinite
+from ptcollect.stages.comm.output_choice import choose_output
 from ptcollect.stages.comm.requests import About
 from ptcollect.stages.comm.residual import Residuals
 from ptcollect.stages.comm.reuse import ResidualReuse
@@ -92,8 +93,12 @@ def describe_choice(case):
         mock.patch.object(library, "is_available", return_value=case.kernels),
         mock.patch.object(gpu, "is_available", return_value=case.kernels),
     ):
-        output = bucket._choose_output(case.access)
-    details = {"deferred": output.deferred is not None, "packs": output.gathers, "rounds": output.rounds_in_kernel}
+        output = choose_output(bucket, case.access)
+    details = {
+        "deferred": output.deferred is not None,
+        "packs": output.packs_in_kernel,
+        "rounds": output.rounds_in_kernel,
+    }
     return ", ".join([output.destination.name, *(name for name, is_set in details.items() if is_set)])
 
 

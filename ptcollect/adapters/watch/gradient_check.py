@@ -1,4 +1,7 @@
-"""Checks that detect whether the gradients of a backward pass were later cleared, or mixed with other values."""
+"""Checks that detect whether the gradients of a backward pass were later cleared, or mixed with other values.
+
+`samples.py` defines *witness*.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,10 @@ class ClearingCheck:
     """Detects which gradients of `params` have been cleared since this object was created."""
 
     def __init__(self, params: Leaves, groups: Iterable[Collection[str]] = ()) -> None:
-        # Zeros count only after a write if reading them would stall a device, or if a sparse codec has left them.
+        # A gradient of zeros normally shows that it was cleared. In two cases it must also have been written since now,
+        # so its version is recorded. On a device, that avoids reading the values, which would make the host wait.
         names = {name for name, param in params.items() if not param.is_cpu}
+        # And gradients can be zero already, for example if a sparse codec has sent none of their elements.
         for group in groups:
             if names.isdisjoint(group) and are_zero(params[name].grad for name in group):
                 names.update(group)

@@ -1,4 +1,8 @@
-"""Small samples of weights, taken without waiting for the device."""
+"""Small samples of weights, taken without waiting for the device.
+
+A *witness* is one of the few parameters that a check watches in place of the whole model, so that its cost does not
+grow with the model. A check can therefore miss what happens only to other parameters.
+"""
 
 from __future__ import annotations
 

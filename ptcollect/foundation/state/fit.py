@@ -109,13 +109,8 @@ def fit_stage_states(
     if form.matches(kept):
         return kept
     kept = migrate_stages(kept, form.keepers, form.layout, leaves)
-    for (stage, keys), needed in form.others.items():
-        found = _get_nested(kept[stage], keys)
-        if isinstance(needed, str) and isinstance(found, str) and found != needed:
-            raise _misfit(f"was created for {found}, but this pipeline uses {needed}")
-        if not isinstance(found, str if isinstance(needed, str) else needed):
-            raise _misfit(f"has no {form.where(stage, keys)}")
-    for (stage, keys), device in form.devices.items():
+    _check_other_entries(kept, form)
+    for (stage, keys), device in form.devices.items():  # a checkpoint may have been loaded on the CPU
         kept = (*kept[:stage], _move_entry(kept[stage], keys, device), *kept[stage + 1 :])
     mismatched = [
         (stage, keys)
@@ -124,32 +119,57 @@ def fit_stage_states(
     ]
     if not mismatched:
         return kept
-    new: set[str] = set()
+
+    new_paths: set[str] = set()
     for stage, keys in mismatched:
-        entries, kinds, where = _get_nested(kept[stage], keys), form.by_path[stage, keys], form.where(stage, keys)
-        if not isinstance(entries, dict):
-            raise _misfit(f"has no {where}")
-        missing = [path for path in kinds if entries.get(path) is None]
-        for path in kinds.keys() - missing:
-            entry = entries[path]
-            if not _fits(entry, kinds[path]):
-                has = _describe_kind(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
-                raise _misfit(f"has {has} in {where} for leaf {path!r}, but expected {_describe_kind(kinds[path])}")
-        keeper = list(form.keepers.values())[stage]
-        if missing and keeper.works_on == "parameters" and not start:
-            raise PipelineError(
-                f"the state entry {where} has no initial value for parameter {missing[0]!r}, which the optimizer may "
-                "already have changed; after adding or unfreezing parameters, call this before the next step:\n"
-                "    state = pipeline.init(module, state)"
-            )
-        if merge_of(keeper, keys[0]) == "same":  # initializing it on only some ranks would make the ranks differ
-            for path in missing:
-                _refuse_part(kept, form, path, where)
-        new.update(missing)
+        missing = _find_missing_entries(kept, form, stage, keys)
+        _check_can_initialize(missing, kept, form, (stage, keys), start=start)
+        new_paths.update(missing)
     kept = _move_to_leaf_devices(kept, leaves)
-    return (
-        fill_missing_entries(begin({path: leaf for path, leaf in leaves.items() if path in new}), kept) if new else kept
-    )
+    if new_paths:
+        kept = fill_missing_entries(begin({path: leaf for path, leaf in leaves.items() if path in new_paths}), kept)
+    return kept
+
+
+def _check_other_entries(states: StageStates, form: Form) -> None:
+    """Raise unless `states` have all entries that belong to no leaf. These cannot be created later."""
+    for (stage, keys), needed in form.others.items():
+        found = _get_nested(states[stage], keys)
+        if isinstance(needed, str) and isinstance(found, str) and found != needed:
+            raise _misfit(f"was created for {found}, but this pipeline uses {needed}")
+        if not isinstance(found, str if isinstance(needed, str) else needed):
+            raise _misfit(f"has no {form.where(stage, keys)}")
+
+
+def _find_missing_entries(states: StageStates, form: Form, stage: int, keys: Keys) -> list[str]:
+    """Return the paths that a per-leaf dict of `states` lacks, and raise if an entry does not fit its leaf."""
+    entries, kinds, where = _get_nested(states[stage], keys), form.by_path[stage, keys], form.where(stage, keys)
+    if not isinstance(entries, dict):
+        raise _misfit(f"has no {where}")
+    missing = [path for path in kinds if entries.get(path) is None]
+    for path in kinds.keys() - missing:
+        entry = entries[path]
+        if not _fits(entry, kinds[path]):
+            has = _describe_kind(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
+            raise _misfit(f"has {has} in {where} for leaf {path!r}, but expected {_describe_kind(kinds[path])}")
+    return missing
+
+
+def _check_can_initialize(
+    paths: list[str], states: StageStates, form: Form, place: tuple[int, Keys], *, start: bool
+) -> None:
+    """Raise unless the per-leaf dict at `place` may get initial entries for `paths` in the middle of a run."""
+    stage, keys = place
+    keeper, where = list(form.keepers.values())[stage], form.where(stage, keys)
+    if paths and keeper.works_on == "parameters" and not start:
+        raise PipelineError(
+            f"the state entry {where} has no initial value for parameter {paths[0]!r}, which the optimizer may "
+            "already have changed; after adding or unfreezing parameters, call this before the next step:\n"
+            "    state = pipeline.init(module, state)"
+        )
+    if merge_of(keeper, keys[0]) == "same":  # initializing it on only some ranks would make the ranks differ
+        for path in paths:
+            _refuse_part(states, form, path, where)
 
 
 def _refuse_part(states: StageStates, form: Form, path: str, where: str) -> None:

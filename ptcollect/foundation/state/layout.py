@@ -154,6 +154,28 @@ def update_leaf_entries(kept: Any, after: Any, paths: Collection[str]) -> Any:
     }
 
 
+def split_stage_states(stage_states: StageStates, parts: Sequence[Collection[str]]) -> list[StageStates]:
+    """Return the states of built-in stages once for each of `parts`, with only that part's leaves in their dicts.
+
+    >>> split_stage_states(({"residual": {"w": 1, "b": 2}, "piece": 0},), [["b"]])
+    [({'residual': {'b': 2}, 'piece': 0},)]
+    """
+    states_by_part: list[StageStates] = [()] * len(parts)
+    for stage_state in stage_states:
+        by_path = {key: entry for key, entry in stage_state.items() if _is_by_path(entry)}
+        for i, paths in enumerate(parts):
+            selected = {**stage_state}
+            for key, entry in by_path.items():
+                selected[key] = {path: entry[path] for path in paths if path in entry}
+            states_by_part[i] += (selected,)
+    return states_by_part
+
+
+def _is_by_path(entry: Any) -> bool:
+    """Return whether an entry of a built-in stage's state is a dict by leaf path. Its other dicts hold only dicts."""
+    return isinstance(entry, dict) and not isinstance(next(iter(entry.values()), None), dict)
+
+
 def merge_partition_states(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
     """Merge the states that result from running a pipeline separately on several groups of tensors.
 

@@ -24,11 +24,12 @@ from ptcollect.stages.comm.bucket_io import HALVES
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.residual import Residuals
+from ptcollect.stages.comm.wire import BucketSpec
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Setting
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.transforms.low_rank import LowRank
-from ptcollect.transforms.orthonormal import orthonormal, round_factors, unit_columns, write_outer
+from ptcollect.transforms.orthonormal import orthonormal, write_outer
 from ptcollect.transforms.stored_residuals import Waiting, unpack_residual
 from ptcollect.transforms.thin_products import project, subtract_outer
 from ptcollect.transforms.tiles import Tiles
@@ -66,47 +67,68 @@ def _has_formula(reducer: Reducer, leaves: Leaves, context: Context) -> bool:
 
 class _BatchedReducer(Reducer):
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        residuals, n, alone = context.residuals, context.size, self._find_alone_size(context)
-        formula: Any = self.factory.formula
-        options = dict(self.options) | {"step": context.step, "records": residuals is not None}
+        options = dict(self.options) | {"step": context.step, "records": context.residuals is not None}
         if self.factory.check is not None:
-            self.factory.check(options, n)
-        results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
-        pad = self._choose_padding(context)
+            self.factory.check(options, context.size)
+        results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}  # they are in no bucket
         ordered = sort_leaves(tree) if context.call.custom.sorts_leaves else tree
-        for spec in context.wire.buckets(
-            {path: leaf[0] for path, leaf in ordered.items()}, alone, context.call.links.streamed
-        ):
-            like = tree[spec.paths[0]]
-            padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
-            inside = comm_for(spec, like, context, self.axis, self.name, padding)
-            split = (
-                partial(torch.split, split_size_or_sections=spec.sizes, dim=-1) if padding is None else padding.split
-            )
-            rows = allocate(n * (padding.numel if padding else sum(spec.sizes)), inside.dtype, like.device).view(n, -1)
-            places = dict(zip(spec.paths, split(rows.zero_() if padding else rows), strict=True))
-            for path, place in places.items():
-                if residuals is not None and path in residuals.owed:
-                    torch.add(tree[path].reshape(n, -1), residuals.owed.pop(path).reshape(n, -1), out=place)
-                else:
-                    place.copy_(tree[path].reshape(n, -1))
-            if padding is not None:
-                padding.fill_gaps(rows)
-            if inside.plain:
-                result = formula.plain(rows, options)
-                rows.zero_()
-            else:
-                result = formula.encoded(rows, inside, options)
-            if residuals is not None and residuals.records_rounding and like.dtype in HALVES:
-                wide, result = result, cast_saturating(result, like.dtype)
-                rows += wide - result
-            elif context.codec is not None and like.dtype in SATURATED:
-                result = cast_saturating(result, like.dtype)
-            for path, part in zip(spec.paths, split(result), strict=True):
-                results[path] = _spread(part.to(like.dtype), n, part.shape[-1:]).view_as(tree[path])
-            if residuals is not None and like.is_floating_point():
-                residuals.drop((path, place.contiguous().view_as(tree[path])) for path, place in places.items())
+        one_rank = {path: leaf[0] for path, leaf in ordered.items()}
+        for spec in context.wire.buckets(one_rank, self._find_alone_size(context), context.call.links.streamed):
+            results |= self._reduce_bucket({path: tree[path] for path in spec.paths}, spec, context, options)
         return {path: results[path] for path in tree}, state
+
+    def _reduce_bucket(self, leaves: Leaves, spec: BucketSpec, context: Context, options: dict[str, Any]) -> Leaves:
+        """Reduce one bucket by the reducer's formula, with the padding and the codec that real ranks would use."""
+        like, residuals, pad = leaves[spec.paths[0]], context.residuals, self._choose_padding(context)
+        padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
+        comm = comm_for(spec, like, context, self.axis, self.name, padding)
+        split = partial(torch.split, split_size_or_sections=spec.sizes, dim=-1) if padding is None else padding.split
+
+        # The bucket has a row for each rank. A formula replaces the rows with their compression errors.
+        width = sum(spec.sizes) if padding is None else padding.numel
+        rows = allocate(context.size * width, comm.dtype, like.device).view(context.size, -1)
+        if padding is not None:
+            rows.zero_()
+        columns = dict(zip(spec.paths, split(rows), strict=True))
+        _fill_columns(columns, leaves, residuals)
+        if padding is not None:
+            padding.fill_gaps(rows)
+
+        formula: Any = self.factory.formula
+        if comm.plain:
+            result = formula.plain(rows, options)
+            rows.zero_()
+        else:
+            result = formula.encoded(rows, comm, options)
+        result = _narrow_result(result, rows, like.dtype, context)
+
+        if residuals is not None and like.is_floating_point():
+            residuals.drop((path, errors.contiguous().view_as(leaves[path])) for path, errors in columns.items())
+        return {
+            path: _spread(part.to(like.dtype), context.size, part.shape[-1:]).view_as(leaves[path])
+            for path, part in zip(spec.paths, split(result), strict=True)
+        }
+
+
+def _fill_columns(columns: Leaves, leaves: Leaves, residuals: Residuals | None) -> None:
+    """Write each leaf plus its residual, if it has one, into its `columns` of a bucket."""
+    for path, place in columns.items():
+        leaf = leaves[path].reshape(len(place), -1)
+        if residuals is not None and path in residuals.owed:
+            torch.add(leaf, residuals.owed.pop(path).reshape(len(place), -1), out=place)
+        else:
+            place.copy_(leaf)
+
+
+def _narrow_result(result: Tensor, errors: Tensor, dtype: torch.dtype, context: Context) -> Tensor:
+    """Round a bucket's `result` to the `dtype` of its leaves, where `Bucket.unpack_leaves` does more than a cast."""
+    if context.residuals is not None and context.residuals.records_rounding and dtype in HALVES:
+        rounded = cast_saturating(result, dtype)
+        errors += result - rounded
+        return rounded
+    if context.codec is not None and dtype in SATURATED:  # the codec's error can put a mean out of range
+        return cast_saturating(result, dtype)
+    return result
 
 
 def _spread(x: Tensor, ranks: int, shape: torch.Size) -> Tensor:
@@ -153,43 +175,49 @@ class _BatchedLowRank(LowRank):
     name = LowRank.name
 
     async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
-        residuals, lost_p, lost_q, n = context.residuals, Residuals(), Residuals(), context.size
+        residuals, n = context.residuals, context.size
         sums = tree if residuals is None else residuals.added(tree)
         sizes = {path: size[:-1] for path, leaf in sums.items() if (size := self._find_factor_sizes(leaf[0]))}
         matrices = {path: sums[path].to(wide_dtype(sums[path].dtype)).view(n, *size) for path, size in sizes.items()}
-        is_encoded = context.codec is not None or bool(context.wire.dtypes) or any(s.loses for s in inner.all_stages())
+        multiply = _project_by_rank if _encodes_factors(inner, context) else project
 
-        def multiply(bases: Leaves, *, transposed: bool = False) -> Leaves:
-            def on_rank(matrix: Tensor, basis: Tensor) -> Tensor:
-                return project({"": matrix}, {"": basis}, transposed=transposed)[""]
-
-            if is_encoded:  # a batched product has other last bits, which a codec can turn into another level
-                return {path: _map_ranks(on_rank, matrix, bases[path]) for path, matrix in matrices.items()}
-            return project(matrices, bases, transposed=transposed)
-
-        inside = context.replace(residuals=residuals and lost_p)
-        out, _ = await inner.apply(sums | multiply(state["basis"]), (), inside)
+        # The two rounds of `LowRank.update`. All ranks get the same means, so those of rank 0 are used.
+        p_errors, q_errors = Residuals(), Residuals()
+        p_context = context.replace(residuals=residuals and p_errors)
+        out, _ = await inner.apply(sums | multiply(matrices, state["basis"]), (), p_context)
         ps = orthonormal({path: out[path][0] for path in matrices})
         own_ps = {path: p.expand(n, *p.shape) for path, p in ps.items()}
-        own_qs = multiply(own_ps, transposed=True)
-        inside = context.replace(
-            residuals=residuals and lost_q, wire=replace(context.wire, draw=f"{context.wire.draw}Q of ")
-        )
-        qs = {path: q[0] for path, q in (await inner.apply(own_qs, (), inside))[0].items()}
+        own_qs = multiply(matrices, own_ps, transposed=True)
+        q_wire = replace(context.wire, draw=f"{context.wire.draw}Q of ")
+        mean_qs, _ = await inner.apply(own_qs, (), context.replace(residuals=residuals and q_errors, wire=q_wire))
+        qs = {path: q[0] for path, q in mean_qs.items()}
 
-        left = round_factors(ps)
-        right = round_factors(qs if self.update_ == "product" else {path: unit_columns(q) for path, q in qs.items()})
+        left, right = self._round_factors(ps, qs)
+        if residuals is not None:
+            self._record_dense_errors(residuals, p_errors, matrices)
         for path, matrix in matrices.items():
             leaf, result = tree[path], torch.empty_like(matrix[0])
             write_outer(left[path], right[path], result)
             out[path] = _spread(result.to(leaf.dtype), n, result.shape).view_as(leaf)
             if residuals is not None:
-                lost = lost_p.dropped[path] = torch.empty_like(leaf) if sums[path] is leaf else sums[path]
-                factors = matrix, own_ps[path], own_qs[path] - lost_q.dropped[path]
-                matrix_rows, p, q = (each.flatten(0, -3) for each in factors)
-                subtract_outer(matrix_rows, p, q, lost)
-        if residuals is not None:
-            residuals.drop(lost_p.dropped.items())
-            residuals.resized.update(matrices if self.update_ == "orthonormal" else ())
+                error = torch.empty_like(leaf) if sums[path] is leaf else sums[path]  # the caller's leaf must be kept
+                sent_q = own_qs[path] - q_errors.dropped[path]
+                # The ranks are treated as further matrices of a stack.
+                subtract_outer(matrix.flatten(0, -3), own_ps[path].flatten(0, -3), sent_q.flatten(0, -3), error)
+                residuals.drop([(path, error)])
         bases = {path: _spread(basis, n, basis.shape) for path, basis in orthonormal(qs).items()}
         return out, state | {"basis": state["basis"] | bases}
+
+
+def _encodes_factors(inner: Pipeline, context: Context) -> bool:
+    """Return whether P and Q are rounded on their way, by a codec or by a narrow dtype on the wire."""
+    return context.codec is not None or bool(context.wire.dtypes) or any(stage.loses for stage in inner.all_stages())
+
+
+def _project_by_rank(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Leaves:
+    """Like `project`, but rank by rank. A batched product has other last bits, which can change a codec's codes."""
+
+    def project_one(matrix: Tensor, basis: Tensor) -> Tensor:
+        return project({"": matrix}, {"": basis}, transposed=transposed)[""]
+
+    return {path: _map_ranks(project_one, matrix, bases[path]) for path, matrix in matrices.items()}

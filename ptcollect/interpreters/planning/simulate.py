@@ -128,21 +128,10 @@ def simulate(
     {'w': tensor([0.5000, 0.5000])}
     """
     pipeline = read_pipeline("simulate", pipeline, trees, takes="pipeline, trees")
-    if not isinstance(trees, Sized):
-        raise TypeError(
-            f"simulate: expected a list with one tree per rank, got {type(trees).__name__}; for a model on two ranks, "
-            "pass [dict(model.named_parameters())] * 2"
-        )
+    _check_counts(trees, axes, states, weights)
     n = len(trees)
     shape = dict(axes) if axes is not None else {None: n}
-    if n == 0:
-        raise ValueError("simulate: expected one tree per rank, got none")
-    if math.prod(shape.values()) != n:
-        raise ValueError(f"simulate: axes {dict(axes or {})} require {math.prod(shape.values())} ranks, got {n} trees")
-    for name, values in (("states", states), ("weights", weights)):
-        if values is not None and len(values) != n:
-            raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
-    if in_transform() or has_tangent((trees, states, weights)):
+    if in_transform() or has_tangent((trees, states, weights)):  # a simulation has no derivative, unlike `vmap`
         trees, states, weights = strip_derivatives((trees, states, weights))
     if pipeline.unchecked_partitions:
         check_rules(pipeline, trees, "all ranks")
@@ -160,11 +149,35 @@ def simulate(
                 "simulate: codec_speed only affects the simulated time, which requires a link; pass link=Link(...) too"
             )
         return Simulation(**_run([_Rank(*each) for each in calls]))
-    link.check(n)
-    clock = Clock(link, n)
+    return _run_on_link(pipeline, calls, link, codec_speed)
+
+
+def _check_counts(trees: Any, axes: Mapping[str, int] | None, states: Sized | None, weights: Sized | None) -> None:
+    """Raise unless the arguments of `simulate` all describe the same number of ranks."""
+    if not isinstance(trees, Sized):
+        raise TypeError(
+            f"simulate: expected a list with one tree per rank, got {type(trees).__name__}; for a model on two ranks, "
+            "pass [dict(model.named_parameters())] * 2"
+        )
+    n = len(trees)
+    if n == 0:
+        raise ValueError("simulate: expected one tree per rank, got none")
+    if axes is not None and (required := math.prod(dict(axes).values())) != n:
+        raise ValueError(f"simulate: axes {dict(axes)} require {required} ranks, got {n} trees")
+    for name, values in (("states", states), ("weights", weights)):
+        if values is not None and len(values) != n:
+            raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
+
+
+def _run_on_link(
+    pipeline: Pipeline, calls: Sequence[Any], link: Link, codec_speed: CodecSpeed | Speeds | str | Path | None
+) -> Simulation[Any]:
+    """Run the ranks on a virtual clock. Each of `calls` holds the arguments of one `_Rank`."""
+    link.check(len(calls))
+    clock = Clock(link, len(calls))
     speeds = codec_speed if isinstance(codec_speed, Speeds) else Speeds(codec_speed, pipeline)
     ranks = [_TimedRank(clock, speeds, *each) for each in calls]
-    round_trip = link._find_longest_latency(n)
+    round_trip = link._find_longest_latency(len(calls))  # real ranks measure it, and choose their window by it
     for rank in ranks:
         rank.endpoint.assume_round_trip(round_trip)
     found = _run(ranks, clock)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,6 +20,12 @@ _LABELS = {
     "check options": "check= options",
     "numbers of ranks that DDP keeps equal in their nodes": "sizes of the intra-node DDP group",
 }
+
+
+MissingLeaves = dict[str, tuple[list[int], str]]
+"""Path -> the shape and the dtype of a leaf that this rank must fill with zeros."""
+_LeafKind = tuple[list[int] | None, str]
+"""The shape and the dtype of a leaf on one rank. The shape is None if the leaf is."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +71,7 @@ def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[s
     return path, list(leaf.shape), str(leaf.dtype).replace("torch.", "sparse " if leaf.is_sparse else "")
 
 
-def settle(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
+def settle(described: Sequence[Description], mine: Description, name: str) -> MissingLeaves:
     """Compare all ranks' descriptions of a call, and return the leaves that this rank must fill with zeros.
 
     A mismatch that zeros cannot resolve raises on every rank. `name` is the pipeline's name, which selects the advice
@@ -115,59 +120,70 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
     return missing_by_line[tuple(mine.line)]
 
 
-def _find_missing_leaves(
-    described: Sequence[Description], own: Description, name: str
-) -> dict[str, tuple[list[int], str]]:
-    show = functools.partial(_show, has_length=name != "tiled_all_gather")
+def _find_missing_leaves(described: Sequence[Description], own: Description, name: str) -> MissingLeaves:
+    """Compare the trees of ranks that average with each other, and return the leaves that the rank `own` lacks."""
     tables = {each.rank: {path: (shape, dtype) for path, shape, dtype in each.leaves} for each in described}
-    wanted: dict[str, tuple[list[int], str]] = {}
+    missing: MissingLeaves = {}
     for path in sorted_paths({path for table in tables.values() for path in table}):
-        found = {rank: table[path] for rank, table in tables.items() if path in table}
-        present = {rank: leaf for rank, leaf in found.items() if leaf[0] is not None}
-        odd = next((rank for rank in tables if rank not in found), None)
-        if odd is not None:
-            rank, leaf = next(iter(found.items()))
-            raise TreeMismatchError(
-                f"leaf {path!r}: {rank} has {show(leaf)}, {odd} has no such leaf; every rank must pass the same "
-                "structure"
-            )
-        if not present:
+        kinds = {rank: table.get(path) for rank, table in tables.items()}
+        _check_structure(path, kinds, name)
+        present = {rank: (kind[0], kind[1]) for rank, kind in kinds.items() if kind is not None and kind[0] is not None}
+        if not present:  # it stays None
             continue
-        first, (shape, dtype) = next(iter(present.items()))
-        odd = next((rank for rank, leaf in present.items() if leaf != (shape, dtype)), None)
-        if odd is not None:
-            other, fix = found[odd][0], ""
-            if name == "all_gather" and shape and other and shape[0] != other[0] and shape[1:] == other[1:]:
-                fix = "; to concatenate leaves of different lengths, pass tiled=True"
-            raise TreeMismatchError(
-                f"leaf {path!r}: {first} has {show((shape, dtype))}, {odd} has {show(found[odd])}; every rank must "
-                f"pass the same shapes and dtypes{fix}"
-            )
-        odd = next((rank for rank in found if rank not in present), None)
-        if odd is not None and dtype.startswith(_NUMBER):
-            raise TreeMismatchError(
-                f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all ranks"
-            )
-        if odd is not None and name in ("all_gather", "tiled_all_gather"):
-            raise TreeMismatchError(
-                f"leaf {path!r} is None on {odd} and {show((shape, dtype))} on {first}; pass a tensor on all ranks: "
-                "zeros, or with tiled=True one of length 0"
-            )
-        if odd is not None and own.facts["missing options"] != "zeros":
-            raise TreeMismatchError(
-                f"leaf {path!r} is None (no gradient) on {odd} and {show((shape, dtype))} on {first}; "
-                'pass missing="zeros" to count a missing gradient as zeros'
-            )
+        _check_shapes(path, present, name)
+        holder, kind = next(iter(present.items()))
+        if lacking := [rank for rank in kinds if rank not in present]:
+            found = f"on {lacking[0]} and {_show(kind, name)} on {holder}"
+            _check_zeros_allowed(path, found, kind, name, own.facts["missing options"])
         if own.rank not in present:
-            wanted[path] = (shape or [], dtype)
-    return wanted
+            missing[path] = kind
+    return missing
 
 
-def _show(leaf: tuple[list[int] | None, str], *, has_length: bool) -> str:
+def _check_structure(path: str, kinds: Mapping[str, _LeafKind | None], name: str) -> None:
+    """Raise if the tree of some rank has no place for the leaf `path`, not even a None."""
+    if odd := [rank for rank, kind in kinds.items() if kind is None]:
+        rank, kind = next((rank, kind) for rank, kind in kinds.items() if kind is not None)
+        raise TreeMismatchError(
+            f"leaf {path!r}: {rank} has {_show(kind, name)}, {odd[0]} has no such leaf; every rank must pass the same "
+            "structure"
+        )
+
+
+def _check_shapes(path: str, present: Mapping[str, tuple[list[int], str]], name: str) -> None:
+    """Raise unless the leaf `path` has one shape and dtype on the ranks on which it is `present`."""
+    first, expected = next(iter(present.items()))
+    for rank, found in present.items():
+        if found == expected:
+            continue
+        shape, other, fix = expected[0], found[0], ""
+        if name == "all_gather" and shape and other and shape[0] != other[0] and shape[1:] == other[1:]:
+            fix = "; to concatenate leaves of different lengths, pass tiled=True"
+        raise TreeMismatchError(
+            f"leaf {path!r}: {first} has {_show(expected, name)}, {rank} has {_show(found, name)}; every rank must "
+            f"pass the same shapes and dtypes{fix}"
+        )
+
+
+def _check_zeros_allowed(path: str, found: str, kind: _LeafKind, name: str, missing_option: str) -> None:
+    """Raise unless zeros may replace the leaf `path` where it is None. `found` says on which ranks it is what."""
+    if kind[1].startswith(_NUMBER):  # it is not a gradient, so None does not mean zero
+        raise TreeMismatchError(f"leaf {path!r} is None {found}; pass a number on all ranks")
+    if name in ("all_gather", "tiled_all_gather"):  # the zeros would appear in the result as this rank's data
+        raise TreeMismatchError(
+            f"leaf {path!r} is None {found}; pass a tensor on all ranks: zeros, or with tiled=True one of length 0"
+        )
+    if missing_option != "zeros":
+        raise TreeMismatchError(
+            f'leaf {path!r} is None (no gradient) {found}; pass missing="zeros" to count a missing gradient as zeros'
+        )
+
+
+def _show(leaf: _LeafKind, name: str) -> str:
     shape, dtype = leaf
     if dtype.startswith(_NUMBER):
         return dtype
-    if shape and not has_length:
+    if shape and name == "tiled_all_gather":  # the ranks' lengths may differ
         return f"({', '.join(['*', *map(str, shape[1:])])}) {dtype}"
     return "None" if shape is None else f"{tuple(shape)} {dtype}"
 
