@@ -179,7 +179,7 @@ class _TracedSteps(CallSteps):
         pipeline, context = super().wrap_pipeline(inputs, context)
         return lift(pipeline), context
 
-    async def guard(self, inputs: Inputs, outputs: Outputs) -> Outputs:
+    async def verify(self, inputs: Inputs, outputs: Outputs) -> Outputs:
         leaves, context = outputs.leaves, cast("TracedContext", outputs.context)
         found = cast("TracedNonFinite | None", context.nonfinite)
         if found is None:
