@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, read_captured_weight
 from ptcollect.foundation.leaves.dtypes import (
+    fresh_copy,
     has_distinct_elements,
     has_fractions,
     has_little_range,
@@ -133,7 +134,7 @@ class Unscale(Pipeline):
                 wide = leaf.to(wide_dtype(leaf.dtype)) if has_little_range(leaf.dtype) else leaf
                 out[path] = match_strides(wide / make_divisor(self.scale, wide), leaf)
             elif not is_donated:
-                out[path] = leaf.clone()
+                out[path] = fresh_copy(leaf)
         return out, state
 
     def _divide_group(self, leaves: list[Tensor], in_place: bool) -> Sequence[Tensor]:

@@ -95,3 +95,10 @@ def test_backward_is_waited_for_first_while_the_uplink_is_below_its_limit(spare_
 def test_only_the_last_transfer_on_a_stream_lets_the_next_bucket_start_first(order, overlaps_next, expected):
     buckets = [[transfer("a", overlaps_next=overlaps_next)], [missing_gradient("next"), transfer("b")]]
     assert trace(buckets, MIN_WINDOW, order) == expected
+
+
+def test_a_bucket_that_runs_alone_waits_for_the_last_transfer_before_it():
+    arrival = missing_gradient("next")
+    arrival.runs_alone = True
+    buckets = [[transfer("a", overlaps_next=True), transfer("gather")], [arrival, transfer("b")]]
+    assert trace(buckets, MIN_WINDOW, Order.TRANSFERS_FIRST) == "a next -a gather -gather -next b -b"
