@@ -138,7 +138,9 @@ def build_stage(program, kind):
 def choose_upcast_factor(program):
     """Return a factor that overflows float16, unless that dtype is sent or a later stage depends on the scale."""
     has_scaled_float16 = program.scale is not None and torch.float16 in program.dtypes  # law 13
-    sends_float16 = program.codec == "fp16" or has_scaled_float16
+    # See "Weighted means" in docs/limits.md.
+    has_weighted_float16 = program.weights and program.map in ("linear", "tiles") and torch.float16 in program.dtypes
+    sends_float16 = program.codec == "fp16" or has_scaled_float16 or has_weighted_float16
     depends_on_scale = program.inner == "clamp" or program.feedback is not None
     return 1.0 if sends_float16 or depends_on_scale else 2.0**20
 

@@ -56,13 +56,15 @@ def check(program):
     histories, residuals = zip(*ranks.run(program.world_size, run_rank, {"program": program}), strict=True)
     oracle = Oracle(program)
     is_noisy = program.codec in NOISY_CODECS  # in `simulate`, the ranks share one generator
-    is_bitwise = program.adapter != "bare hook" and program.reducer != "native" and not is_noisy  # law 7
+    # Law 7. Error feedback around a map widens 16-bit leaves, which then share buckets only in a direct call.
+    regroups = program.feedback and program.map and len(program.dtypes) > 1 and program.adapter not in DIRECT_CALLS
+    is_bitwise = program.adapter != "bare hook" and program.reducer != "native" and not (is_noisy or regroups)
     for index, step in enumerate(program.steps):
         results = [history[index] for history in histories]
         oracle.check_step(step, make_gradients(program, step), results)
         if is_bitwise and step.nan_rank is None:
             check_same_bits(results[0], runs[index].trees[0], f"step {index}")
-    if is_noisy:
+    if is_noisy or regroups:
         return
     for rank, state in enumerate(runs[-1].states):
         check_same_bits(residuals[rank], read_residuals(state), f"the residual of rank {rank}")
