@@ -24,15 +24,16 @@ class EarlierModels:
 
         A forward pass since the last call marks a new trial, even if it ran out of memory before the first step.
         """
-        if self._has_others(model) and self._nodes_at_attach != count_autograd_nodes():
+        if self._is_new_beside_others(model) and self._nodes_at_attach != count_autograd_nodes():
             gc.collect()
 
     def add(self, model: nn.Module) -> bool:
         """Record that `model` is attached, and return whether `collect_in_first_step` should be called."""
-        module = _unwrap_ddp(model)
+        may_follow_trial, module = self._is_new_beside_others(model), _unwrap_ddp(model)
         self._models[id(module)] = module
-        self._nodes_at_attach = count_autograd_nodes() if self._has_others(model) else None
-        return self._nodes_at_attach is not None
+        if may_follow_trial:
+            self._nodes_at_attach = count_autograd_nodes()
+        return may_follow_trial
 
     def collect_in_first_step(self) -> None:
         """Collect once more: during ``handle = attach(...)``, that variable still held the previous trial."""
@@ -40,8 +41,9 @@ class EarlierModels:
         if is_due and len(self._models) > 1:
             gc.collect()
 
-    def _has_others(self, model: nn.Module) -> bool:
-        return len(self._models) > (id(_unwrap_ddp(model)) in self._models)
+    def _is_new_beside_others(self, model: nn.Module) -> bool:
+        """Return whether `model` may begin a new trial. One that is attached again does not."""
+        return len(self._models) > 0 and id(_unwrap_ddp(model)) not in self._models
 
 
 def _unwrap_ddp(model: nn.Module) -> nn.Module:

@@ -169,3 +169,16 @@ def test_no_earlier_trial_is_alive_after_overlap(rank, n, pipeline):
     with count_collections():
         for _ in range(TRIALS):
             run_trial()
+
+
+@on_ranks(2)
+def test_models_that_take_turns_cost_no_further_collections(rank, n):
+    trials = [build(), build()]
+    with count_collections() as collections:
+        for turn in range(6):
+            if turn == 2:
+                collections.clear()
+            handle = pc.attach("sqrt8", *trials[turn % 2])
+            train(*trials[turn % 2], rank, steps=1)
+            handle.remove()
+    assert collections == []

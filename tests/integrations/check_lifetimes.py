@@ -2,6 +2,7 @@
 
 import pickle
 import weakref
+from unittest import mock
 
 import accelerate
 import cloudpickle
@@ -44,7 +45,43 @@ def train_linear(accelerator, pipeline, width, steps=2):
 
 
 @cases(pipeline=PIPELINES)
-def check_free_memory_frees_the_model_and_removes_the_hooks(folder, pipeline):
+def check_no_earlier_model_is_alive_after_free_memory_and_attach(folder, pipeline):
+    accelerator, references = accelerate.Accelerator(cpu=True), []
+    with count_collections():
+        for trial in range(TRIALS):
+            references.append(weakref.ref(train_linear(accelerator, pipeline, 4)[0]))
+            assert [each() for each in references[:-1]] == [None] * trial
+            accelerator.free_memory()
+    assert len(accelerator._save_model_state_pre_hook) <= 1
+
+
+@cases(keepers=("first rank", "all ranks"), later_trials=(0, 1))
+def check_end_training_needs_no_model_that_some_ranks_have_dropped(folder, keepers, later_trials):
+    accelerator = accelerate.Accelerator(cpu=True)
+    layer = train_linear(accelerator, "diloco", 4, steps=1)[0]
+    own, mean = flatten(layer), average(flatten(layer)).float()
+    if keepers == "first rank" and rank() > 0:
+        layer = None
+    accelerator.free_memory()
+    for _ in range(later_trials):
+        train_linear(accelerator, "diloco", 4)
+    with mock.patch.object(accelerate.PartialState, "destroy_process_group"):
+        accelerator.end_training()
+    if layer is not None:
+        torch.testing.assert_close(flatten(layer), own if keepers == "first rank" and later_trials else mean)
+
+
+def check_kept_models_share_one_collection(folder):
+    accelerator, kept = accelerate.Accelerator(cpu=True), []
+    for _ in range(TRIALS):
+        kept.append(train_linear(accelerator, "int8", 4))
+        accelerator.free_memory()
+    with mock.patch("gc.collect") as collect:
+        accelerator.save_state(str(folder))
+    assert collect.call_count == 1
+
+
+def check_free_memory_frees_the_model_and_removes_the_hooks(folder, pipeline="int8"):
     accelerator = accelerate.Accelerator(cpu=True)
     with count_collections():
         for _ in range(TRIALS):

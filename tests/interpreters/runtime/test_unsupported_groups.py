@@ -61,6 +61,19 @@ def test_a_python_subclass_is_named_if_it_lacks_what_the_call_needs(n, kind, mis
     run(n, average_in_subclass, {"kind": kind, "missing": missing}, group=False)
 
 
+def attach_in_unnamed_subgroup(rank, n, path):
+    dist.init_process_group("gloo", store=dist.FileStore(path, n), rank=rank, world_size=n)
+    dist.Backend.register_backend("unnamed", Unnamed, devices=["cpu"])
+    group = dist.new_group(backend="unnamed")
+    with pytest.raises(pc.PipelineError, match="expected a process group with a backend, got Unnamed"):
+        pc.attach("sqrt8", torch.nn.Linear(2, 2), group=group)
+    dist.destroy_process_group()
+
+
+def test_a_python_subclass_is_named_as_a_subgroup(tmp_path):
+    run(2, attach_in_unnamed_subgroup, {"path": str(tmp_path / "store")}, group=False)
+
+
 def average_in_fake_group(rank, n, path):
     import torch.testing._internal.distributed.fake_pg
 
