@@ -82,3 +82,20 @@ def test_plan_counts_the_same_split_messages_whether_it_simulates_one_rank_or_al
     count = 3 if reducer == pc.ring_reduce() else 12
     assert every.messages == one.messages == [count * each for each in short.messages]
     assert one.seconds == pytest.approx(every.seconds, rel=0.02)
+
+
+@on_ranks(2)
+def test_backward_sends_pieces_of_half_the_size_with_the_same_result(rank, n):
+    layer = torch.nn.Linear(256, 256, bias=False)
+    gradient = torch.randn(256, 256, generator=torch.Generator().manual_seed(rank))
+    second = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))  # a single bucket would start after backward
+    model, pipeline = torch.nn.ParameterList([layer.weight, second]), pc.chain(pc.compress("bf16"), pc.ring_reduce())
+    with mock.patch.object(pieces, "PIECE", 8192):
+        with pc.traffic() as direct:
+            expected = pipeline([gradient, torch.ones_like(second)])
+        handle = pc.attach(pipeline, model, replicas="trust")
+        with pc.traffic() as during_backward:
+            ((layer.weight * gradient).sum() + second.sum()).backward()
+    handle.remove()
+    assert (direct.messages, during_backward.messages) == (2 * (4 + 1), 2 * (8 + 1))
+    assert torch.equal(layer.weight.grad, expected[0])
