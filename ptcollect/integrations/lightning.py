@@ -78,6 +78,8 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         **options: any other keyword arguments of `attach`.
     """
 
+    _metrics: MetricsLog | None = None  # also for a callback that an earlier release has pickled
+
     def __init__(
         self,
         pipeline: Pipeline | str | Literal[False] | None,
@@ -105,7 +107,6 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         self._gather, self._validated_step = read_boolean("SyncCallback(gather=...)", gather), -1
         self._uses_folder, self._folder_hooks = False, ExitStack()
         self._loaded: dict[str, Any] = {}
-        self._metrics: MetricsLog | None = None
         self._step = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:

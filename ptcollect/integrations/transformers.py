@@ -54,11 +54,12 @@ class SyncCallback(TrainerCallback):
         **options: the keyword arguments of `attach`.
     """
 
+    _metrics: MetricsLog | None = None  # also for a callback that an earlier release has pickled
+
     def __init__(self, pipeline: Pipeline | str | None, *, average_for_evaluation: bool = True, **options: Any) -> None:
         self.pipeline = None if is_off(pipeline) else read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``train()``."""
-        self._metrics: MetricsLog | None = None
         self._options = check_options(options)
         self._averages = read_boolean("SyncCallback(average_for_evaluation=...)", average_for_evaluation)
         self._joint_save: int | None = None

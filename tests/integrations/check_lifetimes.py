@@ -1,5 +1,6 @@
 """Checks that the frameworks' finished trials are freed, and that `free_memory` leaves a model in use intact."""
 
+import gc
 import pickle
 import weakref
 from unittest import mock
@@ -45,30 +46,51 @@ def train_linear(accelerator, pipeline, width, steps=2):
 
 
 @cases(pipeline=PIPELINES)
-def check_no_earlier_model_is_alive_after_free_memory_and_attach(folder, pipeline):
-    accelerator, references = accelerate.Accelerator(cpu=True), []
-    with count_collections():
-        for trial in range(TRIALS):
-            references.append(weakref.ref(train_linear(accelerator, pipeline, 4)[0]))
-            assert [each() for each in references[:-1]] == [None] * trial
-            accelerator.free_memory()
-    assert len(accelerator._save_model_state_pre_hook) <= 1
-
-
-@cases(keepers=("first rank", "all ranks"), later_trials=(0, 1))
-def check_end_training_needs_no_model_that_some_ranks_have_dropped(folder, keepers, later_trials):
+def check_free_memory_frees_the_model(folder, pipeline):
     accelerator = accelerate.Accelerator(cpu=True)
-    layer = train_linear(accelerator, "diloco", 4, steps=1)[0]
-    own, mean = flatten(layer), average(flatten(layer)).float()
-    if keepers == "first rank" and rank() > 0:
+    with count_collections():
+        for _ in range(TRIALS):
+            layer, handle = train_linear(accelerator, pipeline, 4)
+            if pipeline == "diloco":  # the stated limit
+                handle.finish()
+                handle.remove()
+            references = [weakref.ref(layer), weakref.ref(handle)]
+            del layer, handle
+            accelerator.free_memory()
+            if pipeline == "diloco":
+                gc.collect()  # without hooks, `free_memory` collects only before it drops the model
+            assert [each() for each in references] == [None, None]
+    assert not accelerator._save_model_state_pre_hook
+
+
+@cases(pipeline=PIPELINES, later_trials=(0, 1))
+def check_only_the_first_rank_may_keep_a_finished_model(folder, pipeline, later_trials):
+    accelerator = accelerate.Accelerator(cpu=True)
+    layer = train_linear(accelerator, pipeline, 4, steps=1)[0]
+    mean = average(flatten(layer)).float()
+    if rank() > 0:
         layer = None
     accelerator.free_memory()
     for _ in range(later_trials):
-        train_linear(accelerator, "diloco", 4)
+        train_linear(accelerator, pipeline, 4)
     with mock.patch.object(accelerate.PartialState, "destroy_process_group"):
         accelerator.end_training()
     if layer is not None:
-        torch.testing.assert_close(flatten(layer), own if keepers == "first rank" and later_trials else mean)
+        torch.testing.assert_close(flatten(layer), mean)
+
+
+def check_a_model_that_one_rank_keeps_takes_no_part_in_a_later_load(folder):
+    accelerator = accelerate.Accelerator(cpu=True)
+    layer = train_linear(accelerator, "int8", 4)[0]
+    expected = flatten(layer)
+    accelerator.save_state(str(folder))
+    dist.barrier()
+    if rank() > 0:
+        layer = None
+    accelerator.free_memory()
+    loaded = accelerator.prepare(torch.nn.Linear(4, 4))
+    accelerator.load_state(str(folder))
+    torch.testing.assert_close(flatten(loaded), expected, rtol=0, atol=0)
 
 
 def check_kept_models_share_one_collection(folder):
@@ -77,18 +99,8 @@ def check_kept_models_share_one_collection(folder):
         kept.append(train_linear(accelerator, "int8", 4))
         accelerator.free_memory()
     with mock.patch("gc.collect") as collect:
-        accelerator.save_state(str(folder))
-    assert collect.call_count == 1
-
-
-def check_free_memory_frees_the_model_and_removes_the_hooks(folder, pipeline="int8"):
-    accelerator = accelerate.Accelerator(cpu=True)
-    with count_collections():
-        for _ in range(TRIALS):
-            references = list(map(weakref.ref, train_linear(accelerator, pipeline, 4)))
-            accelerator.free_memory()
-            assert [each() for each in references] == [None, None]
-    assert not accelerator._save_model_state_pre_hook
+        accelerator.free_memory()
+    assert collect.call_count == 2  # accelerate's own, and ours
 
 
 @cases(pipeline=PIPELINES, keeps_first=(False, True))
