@@ -13,11 +13,10 @@ from ptcollect.foundation.torch_internals import copy_each, join_chunks
 from ptcollect.kernels.pool import allocate
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.nodes import Grid
-from ptcollect.stages.comm.pieces import run_pieces
+from ptcollect.stages.comm.pieces import PIECE, run_pieces
 
 MAX_SUMMED = 1 << 28
 """Maximum elements per intra-node sum. It limits the float32 copy of a large module, such as an embedding, to 1 GiB."""
-_HOST_PIECE = 1 << 21  # elements, for all ranks together
 _DEVICE_PIECE = 1 << 24  # elements; smaller pieces cost launches, and larger ones memory
 _PIECE_UNIT = 4096  # columns; a multiple of the codecs' default blocks, so that pieces add no bytes
 
@@ -63,7 +62,7 @@ async def run_by_columns(leaves: Leaves, comm: Comm, overwrite: Callable[[Leaves
     Pieces bound the working memory, and let encoding overlap with sending.
     """
     (path, leaf), *others = leaves.items()
-    piece_size = _DEVICE_PIECE if comm._in_stream else _HOST_PIECE
+    piece_size = _DEVICE_PIECE if comm._in_stream else PIECE
     if others or leaf.numel() < 2 * piece_size:
         await overwrite(leaves, comm)
         return

@@ -84,7 +84,7 @@ def test_a_compressed_gather_gives_all_ranks_the_same_bits(codec):
 def test_pieces_of_a_large_leaf_change_neither_the_result_nor_the_bytes(half, rows):
     trees, pipeline = [draw(rank, (rows, 9216)) for rank in range(4)], pc.chain(pc.compress("sqrt8"), half)
     whole = simulate(pipeline, trees, "aabb")
-    with mock.patch("ptcollect.reducers.shard_rows._HOST_PIECE", 4096):
+    with mock.patch("ptcollect.reducers.shard_rows.PIECE", 4096):
         pieces = simulate(pipeline, trees, "aabb")
     assert pieces.messages[0] >= 3 * whole.messages[0]
     assert pieces.bytes == whole.bytes

@@ -90,7 +90,7 @@ def test_backward_sends_pieces_of_half_the_size_with_the_same_result(rank, n):
     gradient = torch.randn(256, 256, generator=torch.Generator().manual_seed(rank))
     second = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))  # a single bucket would start after backward
     model, pipeline = torch.nn.ParameterList([layer.weight, second]), pc.chain(pc.compress("bf16"), pc.ring_reduce())
-    with mock.patch.object(pieces, "PIECE", 8192):
+    with mock.patch.object(pieces, "PIECE", 4096):
         with pc.traffic() as direct:
             expected = pipeline([gradient, torch.ones_like(second)])
         handle = pc.attach(pipeline, model, replicas="trust")
@@ -99,3 +99,15 @@ def test_backward_sends_pieces_of_half_the_size_with_the_same_result(rank, n):
     handle.remove()
     assert (direct.messages, during_backward.messages) == (2 * (4 + 1), 2 * (8 + 1))
     assert torch.equal(layer.weight.grad, expected[0])
+
+
+@pc.reducer(pointwise=True)
+async def count_elements(x, comm):
+    return torch.full_like(x, len(x))
+
+
+def test_a_reducer_that_divides_each_piece_itself_gets_no_double_pieces():
+    trees, hierarchical = [torch.ones(8 * 4096)] * 4, pc.chain(pc.compress("bf16"), pc.average())
+    with mock.patch.object(pieces, "PIECE", 4096):
+        assert pc.simulate(count_elements(), trees).trees[0].unique().tolist() == [4096]
+        assert pc.simulate(hierarchical, trees, nodes=2).rounds[0] == 8 * 4

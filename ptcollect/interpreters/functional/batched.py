@@ -201,7 +201,7 @@ class _BatchedLowRank(LowRank):
             out[path] = _spread(result.to(leaf.dtype), n, result.shape).view_as(leaf)
             if residuals is not None:
                 error = torch.empty_like(leaf) if sums[path] is leaf else sums[path]  # the caller's leaf must be kept
-                sent_q = own_qs[path] - q_errors.dropped[path]
+                sent_q = own_qs[path] - q_errors.dropped[path]  # `_BatchedReducer` always records an error
                 # The ranks are treated as further matrices of a stack.
                 subtract_outer(matrix.flatten(0, -3), own_ps[path].flatten(0, -3), sent_q.flatten(0, -3), error)
                 residuals.drop([(path, error)])

@@ -128,9 +128,10 @@ def simulate(
     {'w': tensor([0.5000, 0.5000])}
     """
     pipeline = read_pipeline("simulate", pipeline, trees, takes="pipeline, trees")
+    axes = None if axes is None else dict(axes)
     _check_counts(trees, axes, states, weights)
     n = len(trees)
-    shape = dict(axes) if axes is not None else {None: n}
+    shape = {None: n} if axes is None else axes
     if in_transform() or has_tangent((trees, states, weights)):  # a simulation has no derivative, unlike `vmap`
         trees, states, weights = strip_derivatives((trees, states, weights))
     if pipeline.unchecked_partitions:
@@ -162,8 +163,8 @@ def _check_counts(trees: Any, axes: Mapping[str, int] | None, states: Sized | No
     n = len(trees)
     if n == 0:
         raise ValueError("simulate: expected one tree per rank, got none")
-    if axes is not None and (required := math.prod(dict(axes).values())) != n:
-        raise ValueError(f"simulate: axes {dict(axes)} require {required} ranks, got {n} trees")
+    if axes is not None and (required := math.prod(axes.values())) != n:
+        raise ValueError(f"simulate: axes {axes} require {required} ranks, got {n} trees")
     for name, values in (("states", states), ("weights", weights)):
         if values is not None and len(values) != n:
             raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")

@@ -41,7 +41,8 @@ def choose_output(bucket: BucketData, access: Access) -> Output:
     comm, residuals, first_leaf = bucket.comm, bucket.context.residuals, bucket.tensors[0]
     is_fused = comm.codec.fused_format is not None
     can_hold_residual = residuals is not None and _can_leaves_hold_residual(bucket)
-    # With topk on a device, the buffer for the new residual is worth saving, however small the bucket is.
+    # topk has no kernel and cannot defer its result. On a device, holding its residual in the leaves is thus the only
+    # way to save a buffer, which is worth it for small buckets too.
     saves_device_buffer = can_hold_residual and not first_leaf.is_cpu and isinstance(comm.codec, _TopK)
     if not (is_fused or bucket.numel >= _MIN_UNPACKED or saves_device_buffer):
         return PACKED
@@ -118,7 +119,7 @@ def _gains_from_direct_access(bucket: BucketData, has_cpu_kernels: bool) -> bool
     if codec.fused_format is not None:
         # Without its kernel, a fused codec runs eagerly too. Donated leaves then serve as its working memory.
         return bucket.donated or defers_on_device or has_cpu_kernels or has_kernels(comm.device)
-    if defers_on_device:
+    if defers_on_device:  # memory is scarce there, so this also holds for the codecs that opt out of `_decodes_late`
         return codec._has_block_layout or codec._decodes_late
     return is_deferred and has_cpu_kernels and codec._decodes_late  # `_can_defer_write` needs the kernels too
 
