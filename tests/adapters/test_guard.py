@@ -86,7 +86,7 @@ def test_gradients_that_bypass_the_hooks_warn(rank, n, cause):
             optimizer.step()
             optimizer.zero_grad()
 
-    with expect_one_warning(rf"{SILENT}.*call remove\(\), and use sync_grads"):
+    with expect_one_warning(rf"{SILENT}.*Call remove\(\).*otherwise use sync_grads"):
         run_loop(lambda: None)
     handle.remove()
     module.load_state_dict(build_model().state_dict())
