@@ -10,12 +10,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
+_MIN_PARAMETERS = 1 << 24  # of a removed model that is worth a collection
+
 
 class EarlierModels:
-    """The models that have been attached in this process and are still alive, also after ``remove()``."""
+    """The models that have been attached in this process and are still alive; large ones also after ``remove()``."""
 
     def __init__(self) -> None:
         self._models: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
+        self._ever_attached: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
         self._nodes_at_attach: int | None = None
         """Autograd's node count after the last `attach`, if that left other models alive and none has trained since."""
 
@@ -30,10 +33,15 @@ class EarlierModels:
     def add(self, model: nn.Module) -> bool:
         """Record that `model` is attached, and return whether `collect_in_first_step` should be called."""
         may_follow_trial, module = self._is_new_beside_others(model), _unwrap_ddp(model)
-        self._models[id(module)] = module
+        self._models[id(module)] = self._ever_attached[id(module)] = module
         if may_follow_trial:
             self._nodes_at_attach = count_autograd_nodes()
         return may_follow_trial
+
+    def forget_if_small(self, model: nn.Module) -> None:
+        """Leave a small `model` to Python's own collections. A loop of short rounds would spend its time in ours."""
+        if sum(param.numel() for param in model.parameters()) < _MIN_PARAMETERS:
+            self._models.pop(id(_unwrap_ddp(model)), None)
 
     def collect_in_first_step(self) -> None:
         """Collect once more: during ``handle = attach(...)``, that variable still held the previous trial."""
@@ -43,7 +51,7 @@ class EarlierModels:
 
     def _is_new_beside_others(self, model: nn.Module) -> bool:
         """Return whether `model` may begin a new trial. One that is attached again does not."""
-        return len(self._models) > 0 and id(_unwrap_ddp(model)) not in self._models
+        return len(self._models) > 0 and id(_unwrap_ddp(model)) not in self._ever_attached
 
 
 def _unwrap_ddp(model: nn.Module) -> nn.Module:

@@ -93,5 +93,5 @@ class _Sqrt4(BlockCodec):
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
-        is_subclass = type(self) is not _Sqrt4  # the kernel would ignore its methods
-        return None if is_subclass or self.block % 2 else Format(Kind.SQRT4, self._group, self.block)
+        has_kernel = self.block % 2 == 0 and not self._changes_format_of(_Sqrt4)
+        return Format(Kind.SQRT4, self._group, self.block) if has_kernel else None

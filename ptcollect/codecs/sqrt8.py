@@ -69,5 +69,4 @@ class _Sqrt8(_Scaled):
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
-        is_subclass = type(self) is not _Sqrt8  # the kernel would ignore its methods
-        return None if is_subclass else Format(Kind.SQRT8, self._group, self.block)
+        return None if self._changes_format_of(_Sqrt8) else Format(Kind.SQRT8, self._group, self.block)

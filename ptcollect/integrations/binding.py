@@ -47,6 +47,7 @@ def bind(
     handle = attach(pipeline, model, optimizers, **(defaults | options))
     # A step that the scaler skips holds back that rank's scheduler.
     held_back = {} if scaler is None else {f"scheduler{index}": each for index, each in enumerate(schedulers)}
+    handle._is_from_framework = True
     handle.follow_loop(is_accumulating, lambda: {**held_back, **list_companions()}, collectives)
     return handle
 

@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from ptcollect.adapters.lifetimes import earlier_models
 from tests.support.garbage import count_collections
 from tests.support.ranks import on_ranks
 
@@ -180,5 +181,17 @@ def test_models_that_take_turns_cost_no_further_collections(rank, n):
                 collections.clear()
             handle = pc.attach("sqrt8", *trials[turn % 2])
             train(*trials[turn % 2], rank, steps=1)
+            handle.remove()
+    assert collections == []
+
+
+@on_ranks(2)
+def test_short_rounds_that_remove_their_small_models_cost_no_collection(rank, n):
+    earlier_models._models.clear()  # other tests on these ranks may have left a model attached
+    with count_collections() as collections:
+        for _ in range(TRIALS):
+            model, optimizer = build()
+            handle = pc.attach("sqrt8", model, optimizer)
+            train(model, optimizer, rank, steps=1)
             handle.remove()
     assert collections == []

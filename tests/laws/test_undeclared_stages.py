@@ -345,3 +345,33 @@ def test_plan_works_beside_and_with_a_codec_whose_name_is_a_property():
     assert pc.plan("sqrt8", tree, **options).bytes == pc.simulate("sqrt8", [tree] * 2).bytes
     fast, slow = (pc.plan(build_mean(codec), tree, **options, codec_speed={"int8x64": rate}) for rate in (1e12, 1e3))
     assert slow.seconds > fast.seconds + 1
+
+
+# What released programs rely on.
+
+
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt4"])
+def test_a_subclass_that_overrides_no_method_keeps_its_kernel(name):
+    original = C.by_name(name)
+    assert derive(type(original), scale_shared_by="block", needs_feedback=True)().fused_format == original.fused_format
+
+
+@on_ranks(2)
+def test_a_hook_without_its_module_sends_one_bucket_with_a_subclass_of_a_cast(rank, n):
+    codec = derive(type(C.bf16()))()
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(*(nn.Linear(4, 4) for _ in range(5))))
+    model.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.compress(codec), pc.all_gather_avg())))
+    with pc.traffic() as sent:
+        model(torch.full((4,), rank + 1.0)).sum().backward()
+    assert sent.messages == 1
+
+
+def test_padding_warns_once_if_a_codec_that_declares_it_loses_equal_values():
+    def quantised(self, rows):
+        scale = rows.std(1, correction=0).nan_to_num() / 3
+        return scale, (rows / scale.clamp(min=1e-30).unsqueeze(1)).round().clamp(-7, 7)
+
+    sync = build_mean(derive(by_largest, scale_shared_by="block", quantised=quantised)())
+    trees = [[torch.arange(70.0), torch.ones(1)]] * 2
+    (message,) = record_warnings(lambda: [pc.simulate(sync, trees) for _ in range(2)])
+    assert "decodes a block of equal values to zeros" in message
