@@ -20,6 +20,7 @@ from tests.support.ranks import GROUP_TIMEOUT
 
 
 def check_destruction(rank, n, fate):
+    gc.unfreeze()  # the launcher freezes its objects, after which older torch cannot rule out a hidden graph
     mean, x = pc.all_reduce(), torch.full((8,), 2.0 * rank, device="cuda")
     mean(x)
     graph, result = capture_graph(lambda: mean(x))

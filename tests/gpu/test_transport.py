@@ -145,7 +145,7 @@ def check_long_leaf(rank, n):
         with pc.traffic() as sent:
             assert RING(torch.full((64,), float(rank), device=device)).cpu().eq(0.5).all()
         counts.append(sent.messages)
-    assert counts == [2, 8]
+    assert counts == [2, 4]  # two rounds, for each of two double pieces
 
 
 @needs_counters
