@@ -41,7 +41,7 @@ def check_codec_contracts(trial: Trial) -> None:
             if codec is outer:  # a built-in wrapper passes a temporary tensor
                 _check_input_is_kept(trial, codec, rows[:2].flatten())
             _check_lengths(codec, rows[:2].flatten())
-            if codec.scale_shared_by == "block":
+            if codec.scale_shared_by == "block" and not codec._needs_spread:
                 _check_padding(codec, rows[0])
 
 

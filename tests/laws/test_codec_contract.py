@@ -61,6 +61,7 @@ WRAPPING = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:under bucketize.*loses a block of similar values")  # as wrapped codes can
 @by_pairs(mistake=WRAPPING, sharing=("block", None))
 def test_codes_that_wrap_around_are_named(mistake, sharing):
     with pytest.warns(RuntimeWarning, match=r"by_largest\(\) gives codes from .* wrap around.*clamp the codes"):

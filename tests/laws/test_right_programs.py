@@ -214,7 +214,6 @@ ROWS = [
         "This is harmless if the codec is meant for whole buckets",
     ),
     Row(pipelines.average_whole_blocks_with_an_undeclared_codec, ["_warn_of_undeclared_blocks"]),
-    Row(pipelines.pad_for_a_codec_with_a_threshold, ["_warn_if_copies_are_lost"]),
     Row(pipelines.decline_padding_for_a_codec_that_selects, ["_warn_of_undeclared_blocks", "_check_padding"]),
     Row(
         pipelines.check_a_codec_with_unsigned_codes,

@@ -242,6 +242,28 @@ def test_ranks_that_derive_different_layouts_raise_before_they_send(rank, n, is_
         sync.update(grads, sync.init(grads))
 
 
+@on_ranks(2)
+def test_ranks_raise_before_they_send_if_padding_would_harm_the_codec_of_only_one(rank, n):
+    def quantised(self, rows):
+        return by_largest.quantised(self, rows - rank * rows.mean(1, keepdim=True))
+
+    sync = build_mean(derive(by_largest, scale_shared_by="block", quantised=quantised)())
+    with pytest.raises(pc.PtcollectError, match=r"blocks of 64.*no padding, because it loses"):
+        sync([torch.ones(8), torch.ones(8)])
+
+
+def test_the_noise_of_a_codec_does_not_decide_whether_it_gets_padding():
+    def quantised(self, rows):
+        norm = rows.norm(dim=1)
+        return norm, rows.sign() * (torch.rand_like(rows) * norm.unsqueeze(1) < rows.abs())
+
+    kind, trees = derive(by_largest, scale_shared_by="block", quantised=quantised), [[torch.ones(513)] * 2] * 2
+    padded = pc.simulate(build_mean(derive(by_largest, scale_shared_by="block")(512)), trees).bytes
+    for seed in range(20):
+        torch.manual_seed(seed)
+        assert pc.simulate(build_mean(kind(512)), trees).bytes == padded
+
+
 # Empty parts.
 
 
@@ -364,14 +386,3 @@ def test_a_hook_without_its_module_sends_one_bucket_with_a_subclass_of_a_cast(ra
     with pc.traffic() as sent:
         model(torch.full((4,), rank + 1.0)).sum().backward()
     assert sent.messages == 1
-
-
-def test_padding_warns_once_if_a_codec_that_declares_it_loses_equal_values():
-    def quantised(self, rows):
-        scale = rows.std(1, correction=0).nan_to_num() / 3
-        return scale, (rows / scale.clamp(min=1e-30).unsqueeze(1)).round().clamp(-7, 7)
-
-    sync = build_mean(derive(by_largest, scale_shared_by="block", quantised=quantised)())
-    trees = [[torch.arange(70.0), torch.ones(1)]] * 2
-    (message,) = record_warnings(lambda: [pc.simulate(sync, trees) for _ in range(2)])
-    assert "decodes a block of equal values to zeros" in message

@@ -65,6 +65,17 @@ class without_zeros(six_bits):
 
 
 @dataclass(frozen=True, repr=False)
+class clipped_by_spread(six_bits):
+    """Clips a whole block at a multiple of its deviation, so it erases a tiny leaf that is padded with its copies."""
+
+    def quantised(self, rows):
+        if rows.shape[1] < self.block:
+            return super().quantised(rows)
+        limit = 32 * rows.double().std(1, correction=0, keepdim=True)
+        return super().quantised(rows.double().clamp(-limit, limit).to(rows.dtype))
+
+
+@dataclass(frozen=True, repr=False)
 class noisy_six_bits(six_bits):
     """Rounds at random. Its generator belongs to one rank, so two ranks get different codes for the same input."""
 

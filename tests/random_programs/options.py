@@ -27,7 +27,7 @@ EVEN_REDUCERS = ("average", "ring", "auto", "halves", "sum", "copied ring", "cop
 NOISY_CODECS = ("noisy", "qsgd")  # each rank has its own generator
 UNPADDED_CODECS = ("selecting", "no zeros")  # padding would break them, so they must not declare "block"
 # The option "declaration" applies to these.
-BLOCK_CODECS = ("custom block", "long block", "sqrt4 subclass", *NOISY_CODECS, *UNPADDED_CODECS)
+BLOCK_CODECS = ("custom block", "long block", "sqrt4 subclass", "by spread", *NOISY_CODECS, *UNPADDED_CODECS)
 CUSTOM_CODECS = (
     *BLOCK_CODECS,
     *("custom plain", "copied sqrt8", "fixed block", "leaf scale", "unguarded leaf", "no scale"),
@@ -60,6 +60,7 @@ CODEC_ERRORS = {
     "bf16 subclass": 1 / 16 + 2**-8,
     "noisy": 1 / 27,
     "no zeros": 1 / 50,
+    "by spread": 1 / 50,
     "named": 1 / 50,
 }
 

@@ -134,7 +134,8 @@ class Oracle:
         """Return whether a block of the codec may hold elements of several leaves."""
         if self.program.codec is None:
             return False
-        return self.program.reducer in UNPADDED_REDUCERS or self.program.declaration in ("None", "missing")
+        is_unpadded_codec = self.program.declaration in ("None", "missing") or self.program.codec == "by spread"
+        return self.program.reducer in UNPADDED_REDUCERS or is_unpadded_codec
 
     def check_progress(self, outputs):
         """Under error feedback, no element is withheld for ever.

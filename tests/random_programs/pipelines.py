@@ -22,6 +22,7 @@ CUSTOM_CODECS = {
     "qsgd": custom_codecs.qsgd,
     "selecting": custom_codecs.largest_quarter,
     "no zeros": custom_codecs.without_zeros,
+    "by spread": custom_codecs.clipped_by_spread,
     "custom plain": custom_codecs.two_bytes,
     "copied sqrt8": custom_codecs.copied_sqrt8,
     "fixed block": custom_stages.fixed_six_bits,

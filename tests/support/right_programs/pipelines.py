@@ -99,16 +99,6 @@ def average_whole_blocks_with_an_undeclared_codec(rank, n):
     assert_close(means, [torch.full((128,), 1.5), torch.full((128,), 1.5e-6)], rtol=1e-5, atol=0)
 
 
-def pad_for_a_codec_with_a_threshold(rank, n):
-    def quantised(self, rows):  # it drops both of the warning's trial tensors
-        return by_largest.quantised(self, rows * (rows.abs() > 0.5))
-
-    codec = derive(by_largest, scale_shared_by="block", quantised=quantised)()
-    pipeline = pc.chain(pc.bucketize(), pc.compress(codec), pc.average())
-    means = pipeline([torch.full((70,), 1.0 + rank), torch.full((1,), 10.0 * (1 + rank))])
-    assert_close(means, [torch.full((70,), 1.5), torch.full((1,), 15.0)], rtol=1e-5, atol=0)
-
-
 def decline_padding_for_a_codec_that_selects(rank, n):
     codec = derive(sparse_ternary, scale_shared_by=None)()
     check_pipeline(pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), steps=1)
