@@ -42,7 +42,7 @@ CONTENDERS = {
     "stock_bf16": Contender(RIVALS["stock_bf16"], _BOUNDS["bf16"], "stock_bf16"),
     "fp16": Contender(RIVALS["fp16"], _BOUNDS["fp16"], "fp16"),
     "powersgd": Contender(RIVALS["powersgd"], _NO_BOUND, "powersgd"),
-    "readme": _describe_hook("the README's chain", _BOUNDS["sqrt8"], README_CHAIN),
+    "readme": _describe_hook("sqrt8, shard, all-to-all", _BOUNDS["sqrt8"], README_CHAIN),
     **{name: _describe_short_name(name) for name in ("dense", "bf16", "sqrt8", "sqrt4", "int8")},
     "ring": _describe_hook("ring", _BOUNDS["dense"], PIPELINES["ring"]),
     **{

@@ -37,7 +37,7 @@ def test_the_report_checks_and_predicts_the_readmes_chain_on_triton(tmp_path):
     report = output.read_text()
     assert "Available kernels: fused Triton kernels" in report
     assert "Warning" not in report
-    figures, (verdict, error, _, is_equal, kernels) = read_rows(report, "the README's chain")
+    figures, (verdict, error, _, is_equal, kernels) = read_rows(report, "sqrt8, shard, all-to-all")
     assert len(figures) == 8
     assert all(figures)
     assert (verdict, is_equal) == ("ok", "yes")
