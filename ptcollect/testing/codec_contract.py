@@ -16,7 +16,7 @@ from ptcollect.codecs.codec import Codec
 from ptcollect.errors import warn_caller
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
-from ptcollect.testing.codec_declarations import KEY, draw_values, list_custom_parts, round_trip
+from ptcollect.testing.codec_declarations import KEY, draw_values, inherits_sharing, list_custom_parts, round_trip
 from ptcollect.testing.trial import Trial
 from ptcollect.transforms.compress import list_codecs
 from ptcollect.transforms.error_feedback import ErrorFeedback
@@ -41,7 +41,8 @@ def check_codec_contracts(trial: Trial) -> None:
             if codec is outer:  # a built-in wrapper passes a temporary tensor
                 _check_input_is_kept(trial, codec, rows[:2].flatten())
             _check_lengths(codec, rows[:2].flatten())
-            if codec.scale_shared_by == "block" and not codec._needs_spread:
+            declares_blocks = codec.scale_shared_by == "block" and not inherits_sharing(codec)
+            if declares_blocks and not codec._needs_spread:
                 _check_padding(codec, rows[0])
 
 

@@ -195,3 +195,13 @@ def test_short_rounds_that_remove_their_small_models_cost_no_collection(rank, n)
             train(model, optimizer, rank, steps=1)
             handle.remove()
     assert collections == []
+
+
+@on_ranks(2)
+def test_remove_accepts_a_lazy_module_that_was_added_after_attach(rank, n):
+    model, optimizer = build()
+    handle = pc.attach("sqrt8", model, optimizer)
+    train(model, optimizer, rank, steps=1)
+    model.add_module("head", nn.LazyLinear(2))
+    handle.remove()
+    assert model not in earlier_models._models.values()

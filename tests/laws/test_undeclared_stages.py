@@ -3,7 +3,7 @@
 import random
 import time
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from unittest import mock
 
 import cloudpickle
@@ -11,6 +11,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
 from ptcollect.stages.comm import pieces
@@ -19,6 +21,7 @@ from tests.laws.test_separate_scales import Net, assert_independent, draw
 from tests.support.combinations import by_pairs
 from tests.support.nodes import connect_nodes
 from tests.support.ranks import on_ranks
+from tests.support.releases import needs_fsdp2
 from tests.support.unusual_codecs import by_largest, derive, per_tensor, sparse_ternary, unguarded_terngrad
 
 C = pc.codecs
@@ -386,3 +389,59 @@ def test_a_hook_without_its_module_sends_one_bucket_with_a_subclass_of_a_cast(ra
     with pc.traffic() as sent:
         model(torch.full((4,), rank + 1.0)).sum().backward()
     assert sent.messages == 1
+
+
+@on_ranks(2)
+def test_a_codec_may_keep_statistics_on_one_rank(rank, n):
+    @dataclass(frozen=True, repr=False)
+    class logged(by_largest):
+        scale_shared_by = "block"
+        block: int = 64
+
+        def __post_init__(self):
+            object.__setattr__(self, "peaks", [])
+
+        def quantised(self, rows):
+            if rank == 0:
+                self.peaks.append(float(rows.abs().max()))
+            return super().quantised(rows)
+
+    codec = logged()
+    means = build_mean(codec)([torch.full((70,), 2.0 + rank), torch.full((3,), 7.0 + rank)])
+    torch.testing.assert_close(means, [torch.full((70,), 2.5), torch.full((3,), 7.5)])
+    assert (7.0 in codec.peaks) == (rank == 0)
+
+
+def test_a_codec_without_noise_is_tried_only_once_for_its_spread():
+    calls = []
+
+    def quantised(self, rows):
+        calls.append(rows.numel())
+        return by_largest.quantised(self, rows - rows.mean(1, keepdim=True))
+
+    assert derive(by_largest, scale_shared_by="block", quantised=quantised)()._needs_spread
+    assert calls == [1024] * 3
+
+
+@needs_fsdp2
+@on_ranks(4, width=(70, 100))
+def test_between_shards_a_chunked_topk_selects_the_same_with_a_subclass_of_its_cast(rank, n, width):
+    def compute_gradients(values):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(9, width), nn.LayerNorm(width), nn.Linear(width, 1))
+        fully_shard(model, mesh=init_device_mesh("cpu", (n,)))
+        handle = pc.attach(build_mean(C.topk(0.25, chunk=64, values=values), pc.average), model)
+        torch.manual_seed(1 + rank)
+        (model(torch.randn(4, 9)) * torch.randn(4, 1)).sum().backward()
+        handle.remove()
+        return [param.grad.full_tensor() for param in model.parameters()]
+
+    subclass = derive(type(C.bf16()))
+    torch.testing.assert_close(compute_gradients(subclass()), compute_gradients(C.bf16()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("wrapper", [C.topk(0.25, chunk=64, values="int8"), C.rotated("int8")], ids=repr)
+def test_check_pipeline_accepts_an_empty_subclass_of_a_built_in_wrapper(wrapper):
+    options = {option.name: getattr(wrapper, option.name) for option in fields(wrapper) if option.init}
+    pipeline = build_mean(derive(type(wrapper))(**options))
+    assert record_warnings(lambda: pc.testing.check_pipeline(pipeline, steps=1)) == []
