@@ -90,6 +90,8 @@ def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool)
         yield "The times are predictions; no GPU was measured. The defaults describe A100s."
         yield f"A GPU has {format_gigabytes(job.gpu_memory)} GB; see --gpu-memory."
         yield "Memory includes AdamW's state, but no activations."
+        if job.param_dtype.itemsize < 4:
+            yield "That state has the parameters' dtype. Master weights are not counted."
         room = format_gigabytes(ACTIVATION_SHARE * job.gpu_memory)
         yield f"Activations need {room} GB, or half of what your job leaves free, if less."
     else:

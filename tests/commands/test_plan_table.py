@@ -99,6 +99,12 @@ def test_the_output_names_the_device_that_it_assumes(run_plan):
         assert re.search(f"\nAssumptions:\n.*{device}", run_plan(JOBS[job], "--pipelines", "dense")[1])
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_output_says_that_16_bit_parameters_have_no_master_weights(run_plan, dtype):
+    output = run_plan(JOBS["fsdp"], "--pipelines", "dense", "--param-dtype", dtype)[1]
+    assert ("Master weights are not counted" in output) == (dtype == "bfloat16")
+
+
 def test_the_memory_of_an_advised_row_on_cpus_does_not_depend_on_whether_it_was_named(run_plan):
     job = "--params 1M --world 2 --bandwidth 100mbit --latency 0s --compute 137ms --pipelines"
     unnamed, named = (re.search(r"---\n(sqrt4 .*)", run_plan(job, name)[1])[1].split() for name in ("sqrt8", "sqrt4"))
