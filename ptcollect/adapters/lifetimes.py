@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parameter import is_lazy
+from torch.nn.parameter import UninitializedParameter
 
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
@@ -41,7 +41,7 @@ class EarlierModels:
 
     def forget_if_small(self, model: nn.Module) -> None:
         """Leave a small `model` to Python's own collections. A loop of short rounds would spend its time in ours."""
-        sizes = [param.numel() for param in model.parameters() if not is_lazy(param)]
+        sizes = [param.numel() for param in model.parameters() if not isinstance(param, UninitializedParameter)]
         if sum(sizes) < _MIN_PARAMETERS:
             self._models.pop(id(_unwrap_ddp(model)), None)
 
