@@ -103,6 +103,9 @@ def draw(name):
         step_weights[1] = [0.0] * WORLD_SIZE
     if choices["group"] or PIPELINES[choices["pipeline"]] is None:  # FSDP's own all-reduce needs the same layers
         choices["unused"] = False
+    accumulates_in_float32 = choices["precision"] == "mixed" and choices["accumulation"] == "no gradient sync"
+    if accumulates_in_float32 and torch.__version__ < "2.16":  # torch's own FSDP2 then raises for an unused layer
+        choices["unused"] = False
     return Program(name, **choices, shapes=shapes, step_weights=step_weights)
 
 

@@ -510,6 +510,8 @@ def fit_codec(program):
     if program.codec == "qsgd":  # each encoding enlarges the values, which would overflow residuals and float16
         program.feedback = None
         program.dtypes = tuple(BF16 if dtype == F16 else dtype for dtype in program.dtypes)
+    if program.codec == "by spread" and program.values == "positive":
+        program.values = "unit"  # sums or clamps of positive values are so similar that the codec rightly clips them
     if program.codec == "no zeros":
         avoid_zeros(program)
 

@@ -56,8 +56,9 @@ def check(program):
     histories, residuals = zip(*ranks.run(program.world_size, run_rank, {"program": program}), strict=True)
     oracle = Oracle(program)
     is_noisy = program.codec in NOISY_CODECS  # in `simulate`, the ranks share one generator
-    # Law 7. Error feedback around a map widens 16-bit leaves, which then share buckets only in a direct call.
-    regroups = program.feedback and program.map and len(program.dtypes) > 1 and program.adapter not in DIRECT_CALLS
+    # Law 7. 16-bit leaves that a stage widens share buckets with the others only in a direct call.
+    widens = (program.feedback and program.map) or "upcast" in (program.outer, program.inner)
+    regroups = widens and len(program.dtypes) > 1 and program.adapter not in DIRECT_CALLS
     is_bitwise = program.adapter != "bare hook" and program.reducer != "native" and not (is_noisy or regroups)
     for index, step in enumerate(program.steps):
         results = [history[index] for history in histories]
