@@ -100,17 +100,18 @@ class Run(NamedTuple):
     outputs: list
     """For each step, each rank's state and result."""
     buckets: set
-    """The paths in each bucket that was sent."""
+    """The step and the paths of each bucket that was sent."""
     description: str = "a direct call"
     order: Order = Order.OLDEST_FIRST
 
 
 @contextlib.contextmanager
-def record_buckets():
+def record_buckets(outputs):
+    """Record each bucket with its step, which is the number of `outputs` so far."""
     found, make_comm = set(), buckets.comm_for
 
     def record(bucket, *arguments):
-        found.add(bucket.paths)
+        found.add((len(outputs), bucket.paths))
         return make_comm(bucket, *arguments)
 
     with mock.patch.object(buckets, "comm_for", record):
@@ -159,10 +160,12 @@ def deadlocks_without_levels(program, run):
 
 
 def check_last_run(program, direct, runs):
-    """Compare the last of `runs` with the direct call, or with the oracle if that call has no bits to compare."""
+    """Compare the last of `runs` with the direct call, or with the oracle if that call's bits do not apply."""
     if direct is not None and program.codec not in programs.NOISY_CODECS:
-        compare_runs(runs[-1], choose_reference(program, direct, runs))
-        return
+        reference = choose_reference(program, direct, runs)
+        compare_runs(runs[-1], reference)
+        if reference is direct:
+            return
     oracle = Oracle(program)
     for step, outputs in zip(program.steps, runs[-1].outputs, strict=True):
         states, results = zip(*outputs, strict=True)
@@ -180,7 +183,7 @@ def call_directly(program, pipelines):
     options = {"axes": program.axes, "nodes": list(program.world), "backend": program.backend}
     options |= {"loss_scale": program.scale, "missing": "zeros"}
     states, outputs = [pipeline.init(make_templates(program))] * program.world_size, []
-    with record_buckets() as found:
+    with record_buckets(outputs) as found:
         for step in program.steps:
             simulation = pc.simulate(pipeline, make_gradients(program, step), states, weights=step.weights, **options)
             states = simulation.states
@@ -217,7 +220,7 @@ def run_steps(program, pipelines, rng):
             rank.begin_call(gradients, order, options, is_certain=is_certain, changes_late=rank is late_rank)
         interleave(ranks, network, rng)
 
-    with record_buckets() as found:
+    with record_buckets(outputs) as found:
         for step in program.steps:
             if caller == "early call of HSDP" and rng.random() < 0.3:
                 call(step, late_rank=rng.choice(ranks))

@@ -24,3 +24,11 @@ def test_on_nccl_no_bucket_overlaps_one_whose_reducer_makes_unequal_requests():
     program = draw_program("100:824")
     assert (program.backend, program.route, program.shard) == ("nccl", "server", "codec outside"), "draw such a program"
     check_program(program)
+
+
+@pytest.mark.parametrize("name", ["40000:1968", "40000:3496"])
+def test_widened_leaves_that_are_regrouped_in_only_one_step_match_the_oracle(name):
+    program = draw_program(name)
+    assert program.missing, "draw a program that repeats a call"
+    assert any(dtype.itemsize == 2 for dtype in program.dtypes), "draw a program with 16-bit leaves"
+    check_program(program)
