@@ -18,6 +18,7 @@ def average_under_mpi(rank, n, path):
     backend = mock.Mock(create=lambda *_: dist.ProcessGroupGloo(dist.FileStore(path, n), rank, n))
     with mock.patch.multiple(c10d, _MPI_AVAILABLE=True, ProcessGroupMPI=backend, create=True):
         dist.init_process_group("mpi")
+        dist.barrier()  # destroying the group early would fail a peer that is still connecting
         if n == 1:
             assert RING(torch.tensor(3.0)).item() == 3
         else:
@@ -63,6 +64,7 @@ def test_a_python_subclass_is_named_if_it_lacks_what_the_call_needs(n, kind, mis
 
 def attach_in_unnamed_subgroup(rank, n, path):
     dist.init_process_group("gloo", store=dist.FileStore(path, n), rank=rank, world_size=n)
+    dist.barrier()  # destroying the group early would fail a peer that is still connecting
     dist.Backend.register_backend("unnamed", Unnamed, devices=["cpu"])
     group = dist.new_group(backend="unnamed")
     with pytest.raises(pc.PipelineError, match="expected a process group with a backend, got Unnamed"):
