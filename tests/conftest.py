@@ -14,6 +14,9 @@ import pytest
 
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # DDP's advice on find_unused_parameters and create_graph
 os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with CUDA looks for a GPU
+# Each connection to a TCPStore makes a reverse DNS lookup. glibc repeats a lost one after 5 s, which exceeds the
+# short timeouts of some tests.
+os.environ.setdefault("RES_OPTIONS", "timeout:1")
 # Tensors here are tiny, and a second thread only waits: a QR of 6 x 2 took 0.02 ms on one, 3 ms on two busy cores.
 os.environ["OMP_NUM_THREADS"] = "1"
 # The CPU suite forks after torch has looked for GPUs, and the frameworks would choose one by themselves.
