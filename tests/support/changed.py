@@ -15,6 +15,9 @@ from pathlib import Path
 from tests.support.pages import PAGES, ROOT, read_blocks
 
 STAGES = tuple(f"ptcollect/{name}/" for name in ("codecs", "kernels", "recipes", "reducers", "stages", "transforms"))
+ENGINE = tuple(f"ptcollect/{name}" for name in ("interpreters/dispatch", "interpreters/runtime/", "interpreters/step/"))
+SHARED_BY_STAGES = "ptcollect/stages/"
+"""The code through which every stage reaches the engine. It gets the tests of both."""
 COMMANDS = ("ptcollect/commands/", "ptcollect/__main__.py")
 """`import ptcollect` does not load these, so only the pages that show a command depend on them."""
 OWN_TARGETS = {
@@ -108,8 +111,14 @@ def find_package_tests(name):
     yield find_folder(name) or "tests/package", "mirrors"
     if (ROOT / name).is_file() and b">>>" in (ROOT / name).read_bytes():
         yield name, "has the doctests of"
-    if name.startswith(STAGES):
+    if name.startswith(STAGES + ENGINE):
         yield "tests/laws", "checks the laws for"
+        yield "tests/random_programs", "draws programs that use"
+        yield "tests/adapters/test_ddp_reuse.py", "updates residuals in place through"
+    if name.startswith((*ENGINE, SHARED_BY_STAGES)):
+        yield "tests/timing", "reorders the events of"
+        for path in ROOT.glob("tests/adapters/test_ddp*.py"):
+            yield path.relative_to(ROOT).as_posix(), "runs backward passes through"
     if not name.startswith(COMMANDS):
         yield "tests/examples", "runs programs that use"
     for test in filter(is_test, find_users(name)):  # through support files, nearly every test uses some modules

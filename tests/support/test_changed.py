@@ -13,6 +13,8 @@ BELONGING = {
     "no mirror": ("ptcollect/errors", "tests/package"),
     "doctests": ("ptcollect/codecs/sqrt8", "ptcollect/codecs/sqrt8.py"),
     "laws": ("ptcollect/codecs/sqrt8", "tests/laws"),
+    "random programs": ("ptcollect/transforms/shard", "tests/random_programs"),
+    "residuals in place": ("ptcollect/transforms/low_rank", "tests/adapters/test_ddp_reuse.py"),
     "examples": ("ptcollect/adapters/ddp/hook", "tests/examples"),
     "page with a program": ("ptcollect/adapters/ddp/hook", "tests/elastic/test_guide.py"),
     "page with a command": ("ptcollect/commands/plan_table", "tests/docs/test_shell_blocks.py"),
@@ -28,6 +30,22 @@ BELONGING = {
 def test_a_changed_file_selects_the_tests_that_belong_to_it(rule):
     name, test = BELONGING[rule]
     assert changed.select_tests([f"{name}.py"])[test].endswith(f" {name}.py")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "interpreters/dispatch",
+        "interpreters/runtime/transports/gloo",
+        "interpreters/step/during_backward",
+        "stages/comm/buckets",
+        "stages/pipeline_internals",
+    ],
+)
+def test_a_change_to_the_engine_selects_the_laws_ddp_timing_and_random_programs(name):
+    folders = {"tests/laws", "tests/random_programs", "tests/timing"}
+    ddp_tests = {f"tests/adapters/test_ddp{topic}.py" for topic in ("", "_callers", "_failures", "_reuse", "_state")}
+    assert changed.select_tests([f"ptcollect/{name}.py"]).keys() >= folders | ddp_tests
 
 
 def test_unrelated_and_deleted_tests_are_not_selected():
