@@ -394,6 +394,20 @@ def test_a_smaller_gpu_gets_a_layout_that_fits_it():
         assert re.search(r"It needs (\S+) GB", read_advice(f"{job} {option}"))[1] == str(gigabytes)
 
 
+@pytest.mark.parametrize(
+    ("memory", "stock", "limit"),
+    [(24, 4, 19.2), (80, 4, 64), (192, 4, 153.6), (80, 70, 75), (80, 90, 80)],
+    ids=["small GPU", "medium GPU", "large GPU", "little room under stock", "stock does not fit"],
+)
+def test_activations_get_a_fifth_of_the_gpu_or_half_of_what_the_stock_setting_leaves(memory, stock, limit):
+    def fits(gigabytes):
+        stock_choice = Choice("stock", 1.0, gpu_bytes=stock * 1e9)
+        return Choice("other", 1.0, gpu_bytes=gigabytes * 1e9).fits(stock_choice, memory * 1e9)
+
+    assert fits(limit - 0.1)
+    assert not fits(limit + 0.1)
+
+
 def test_the_gain_of_another_layout_is_not_credited_to_the_codec():
     job = f"{SHARDED} --params 3B --inside-bandwidth 12GB/s --compute 17.6s --micro-batches 8 --gpu-memory 24GB"
     table, advice = read_output(job)
