@@ -13,6 +13,7 @@ DeviceOption = Annotated[
     str,
     typer.Option(
         "--device",
+        parser=str.lower,
         metavar="TYPE",
         help="Device type, such as cpu or cuda. Default: a GPU if every rank has its own.",
     ),
@@ -20,7 +21,10 @@ DeviceOption = Annotated[
 BackendOption = Annotated[
     str,
     typer.Option(
-        "--backend", metavar="NAME", help="Backend for init_process_group. Default: the device's default backend."
+        "--backend",
+        parser=str.lower,
+        metavar="NAME",
+        help="Backend for init_process_group. Default: the device's default backend.",
     ),
 ]
 

@@ -22,6 +22,7 @@ from ptcollect.commands.diagnostics.examine import STEPS, Examination, examine
 from ptcollect.commands.diagnostics.facts import gather_facts
 from ptcollect.commands.diagnostics.launch import LaunchError, connect, read_launch
 from ptcollect.commands.diagnostics.meeting import Meeting
+from ptcollect.commands.time_limits import read_time_limit
 from ptcollect.measure.devices import agree_on_device_type
 
 RESULTS = {"ok": "[green]ok[/green]", "warning": "[yellow]warning[/yellow]", "failed": "[bold red]FAILED[/bold red]"}
@@ -29,7 +30,12 @@ LAST_WORD_SECONDS = 3.0
 
 
 def doctor(
-    timeout: Annotated[float, typer.Option(min=1.0, help="Seconds that each check waits for other ranks.")] = 20.0,
+    timeout: Annotated[
+        float,
+        typer.Option(
+            parser=read_time_limit, metavar="TIME", help='How long a check waits for other ranks: seconds, or "2min".'
+        ),
+    ] = 20.0,
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Also write all results to FILE (on rank 0).")
     ] = None,
