@@ -160,12 +160,13 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """Return the README's table: the median step times of the recommended pipeline and of its alternatives."""
-    hooks, rows = ("sqrt8", "stock_bf16", "ddp", ONE_RANK), []
-    for link, title in (("500mbit", "At 500 Mbit/s"), ("200mbit", "At 200 Mbit/s"), ("loopback", "On one host")):
-        seconds = read_results("link_speed")[link]["seconds"]
-        rows.append([title, *(f"{median(seconds[hook]):.1f}" for hook in hooks)])
-    return format_table(["Seconds per step", *map(name_contender, hooks)], rows)
+    """Return the README's table: the median step times and the loss of the recommended pipeline and its rivals."""
+    links, rows = ("500mbit", "200mbit", "loopback"), []
+    for hook in ("sqrt8", "stock_bf16", "powersgd", "ddp", ONE_RANK):
+        seconds = (median(read_results("link_speed")[link]["seconds"][hook]) for link in links)
+        loss = "" if hook == ONE_RANK else f"{read_results('finetune')[f'{hook}, loopback']['loss']:.4f}"
+        rows.append([name_contender(hook), *(f"{each:.1f} s" for each in seconds), loss])
+    return format_table(["Contender", *(LINK_TITLES[link] for link in links), "Held-out loss"], rows)
 
 
 def format_sources(sources: tuple[Source, ...]) -> str:

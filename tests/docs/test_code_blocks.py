@@ -58,7 +58,8 @@ def test_python_blocks_run_and_print_the_documented_output(
     printed = None
     for block in read_blocks(page, "python", "py", "sh", "bash", "output"):
         if block.language == "python":
-            exec(compile("\n" * block.line + block.text, str(page), "exec"), namespace)
+            code = block.text.replace('__name__ == "__main__"', "True")
+            exec(compile("\n" * block.line + code, str(page), "exec"), namespace)
         elif block.language == "output" and printed is not None:
             assert printed == block.text, f"{page.name}:{block.line}"
         printed = capsys.readouterr().out if block.language == "python" else None

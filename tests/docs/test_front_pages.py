@@ -17,7 +17,7 @@ from tests.support.scripts import run
 
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
-(OPENING,) = (block.text for block in read_blocks(README, "python"))
+OPENING, *_ = (block.text for block in read_blocks(README, "python"))
 SETUP, ATTACH, HOOK, CALL, STAGE = (block.text for block in read_blocks(README, "py"))
 TRAIN = SETUP + CALL
 EDITED = {
@@ -27,7 +27,7 @@ EDITED = {
     "stage": SETUP + STAGE + CALL,
     "overlap": SETUP + ATTACH,
     "attach": SETUP + ATTACH.replace("attach(pipeline", 'attach("sqrt8"'),
-    "hook and stage": OPENING + SETUP + STAGE + HOOK,
+    "hook and stage": SETUP + STAGE + HOOK,
     "overlap and stage": SETUP + STAGE + ATTACH,
 }
 
@@ -41,8 +41,14 @@ def test_the_first_page_of_the_site_is_the_readme_with_links_that_work_there():
 
 def test_the_readme_explains_every_stage_of_its_programs():
     chains = "\n".join(re.findall(r"pc\.chain\((.*)\)", OPENING + TRAIN))
-    stages = {*re.findall(r"pc\.(\w+\(.*?\))", chains), "all_to_all_avg()", "ring_reduce()"}
-    assert stages == set(re.findall(r"^\| `(.*?)` \|", TEXT, re.MULTILINE))
+    stages = set(re.findall(r"pc\.(\w+\(.*?\))", chains))
+    assert stages == set(re.findall(r"^\| `(\w+\(.*?\))` \|", TEXT, re.MULTILINE))
+    assert stages == set(re.findall(r"^    (\w+\(\S*\))  ", pc.__doc__, re.MULTILINE)), "help(ptcollect) has the same"
+
+
+def test_the_opening_runs_as_a_script(tmp_path):
+    (tmp_path / "opening.py").write_text(OPENING)
+    assert read_blocks(README, "output")[0].text in run(str(tmp_path / "opening.py"))
 
 
 def test_the_line_for_the_trainer_is_that_of_the_guide():

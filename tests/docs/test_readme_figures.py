@@ -49,10 +49,13 @@ def describe_tiny_model() -> str:
     return f"adds {min(costs):.1f} to {max(costs):.1f} ms to a {link}, which takes {stock:.1f} ms with plain DDP"
 
 
-def describe_loss() -> str:
-    (ours,) = read_cells(BENCHMARKS, "finetune", '`"sqrt8"`', "Held-out loss")
-    assert [ours] == read_cells(BENCHMARKS, "finetune", "plain DDP", "Held-out loss")
-    return f"the same held-out loss as plain DDP, {ours}"
+def describe_rivals() -> str:
+    ours, power_sgd = '`"sqrt8"`', "torch's PowerSGD hook.*"
+    rival_seconds = read_cells(BENCHMARKS, "link_speed", f"{power_sgd}|one rank", "200 Mbit/s")
+    assert [max(rival_seconds)] < read_cells(BENCHMARKS, "link_speed", ours, "200 Mbit/s")
+    our_loss, rival_loss = (read_cells(BENCHMARKS, "finetune", row, "Held-out loss") for row in (ours, power_sgd))
+    assert our_loss < rival_loss
+    return f"PowerSGD and one rank alone are both faster than {ours}, but PowerSGD ends at a higher loss"
 
 
 def format_predicted_gain(row: str) -> str:
@@ -110,7 +113,7 @@ SLOWDOWNS = (
 CLAIMS = (
     describe_slow_link,
     describe_tiny_model,
-    describe_loss,
+    describe_rivals,
     describe_a100s,
     describe_4090s,
     describe_worst_case_of_attach,
