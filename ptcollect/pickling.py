@@ -29,6 +29,7 @@ from ptcollect.stages.chain import Chain, Prefix
 from ptcollect.stages.global_norm import ClipByGlobalNorm
 from ptcollect.stages.partition import Cases, Partition
 from ptcollect.stages.piecewise import Piecewise
+from ptcollect.stages.repeated_means import find_repeated_mean
 from ptcollect.stages.transform import Wrapped
 from ptcollect.topologies.graph import matrix
 from ptcollect.transforms.parameters.local_sgd import LocalSgd
@@ -134,6 +135,8 @@ def _find_factory(name: str) -> _Public | None:
 def _reduce(value: Any) -> Any:
     if isinstance(value, Wrapped):
         return _Public("Transform.__call__"), (value.transform, value.inner)
+    if isinstance(value, Chain) and find_repeated_mean(value.program):  # `chain` would warn again for each copy
+        return Chain, (value.stages,)
     if isinstance(value, (Chain, Prefix)):
         return _Public("chain"), value.stages
     if isinstance(value, Cases):

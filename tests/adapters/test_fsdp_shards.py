@@ -180,7 +180,9 @@ def test_sharded_replicas_get_the_global_mean_or_warn_if_unsynchronized(rank, n)
 @on_ranks(2)
 def test_unsupported_pipelines_and_weight_codecs_between_shards_are_rejected(rank, n):
     model = build()
-    clipped, twice = pc.chain(DENSE, pc.clip_by_global_norm(1.0)), pc.chain(DENSE, DENSE)
+    clipped = pc.chain(DENSE, pc.clip_by_global_norm(1.0))
+    with pytest.warns(UserWarning, match="averages twice"):
+        twice = pc.chain(DENSE, DENSE)
     for pipeline in (pc.recipes.power_sgd(), pc.median_avg(), pc.ring_reduce("sum"), clipped, twice):
         with pytest.raises(pc.PipelineError, match=r"cannot run between shards.*sqrt8"):
             pc.sync_fsdp(pipeline, model)

@@ -236,6 +236,8 @@ ROWS = [
     Row(
         pipelines.read_the_step_only_to_log_it, ["reads context.step"], "This is harmless if its result does not depend"
     ),
+    Row(pipelines.average_along_each_dim_of_a_mesh, ["warn_of_repeated_mean"], ranks=4),
+    Row(pipelines.average_again_after_a_map, ["warn_of_repeated_mean"]),
     Row(pipelines.choose_a_codec_by_a_schedule, ["chooses a codec"]),
     Row(
         pipelines.use_the_rules_of_a_larger_model, ["check_rules"], "This is harmless if the rule is for another model"

@@ -135,6 +135,7 @@ def test_buckets_that_a_stage_widens_are_not_swapped_on_a_slower_rank(rank, n):
         ("all_reduce()", 2, False),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*averages twice")
 def test_buckets_overtake_only_if_all_have_the_same_peers(text, world_size, may_overtake):
     pipeline = pc.parse(text)
     endpoint = Cluster("timing", pipeline, {None: world_size}, None, "gloo", None).make_endpoint(0, "rank 0", [])

@@ -110,7 +110,7 @@ def test_deliver_has_a_straight_through_gradient():
         (pc.chain(pc.compress("bf16"), pc.all_reduce()), r"all_reduce\(\) cannot report"),
         (pc.chain(pc.momentum(), INT4, pc.ring_reduce()), r"momentum\(\) changes the leaves"),
         (pc.chain(pc.error_feedback(), INT4, pc.ring_reduce()), r"error_feedback\(\) changes the leaves"),
-        (pc.chain(INT4, pc.ring_reduce(), pc.ring_reduce()), "two reducers in a row"),
+        (pc.chain(INT4, pc.ring_reduce(), pc.ring_reduce("sum")), "two reducers in a row"),
     ],
 )
 def test_deliver_rejects_unsupported_inner_pipelines(inner, message):

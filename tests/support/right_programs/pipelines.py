@@ -10,6 +10,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 from torch.testing import assert_close
 
 import ptcollect as pc
@@ -233,3 +234,13 @@ def describe_a_link_with_a_note_and_a_codecs_speed(rank, n):
         file.write_text(json.dumps({"bandwidth": 1e6, "note": "office, 2nd floor"}), encoding="utf-8")
         assert pc.Link.load(file).bandwidth == 1e6
     Speeds({"topk(0.1)": 1e9, "my_wavelet(3)": 1e9})
+
+
+def average_along_each_dim_of_a_mesh(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
+    _check_mean(pc.chain(pc.bucketize(), pc.average(axis="local"), pc.average(axis="node")), rank, n, group=mesh)
+
+
+def average_again_after_a_map(rank, n):
+    means = pc.chain(pc.average(), pc.stateless(lambda tree: {"x": (tree["x"] - rank).square()}), pc.average())
+    assert means({"x": torch.tensor(float(rank))})["x"] == 0.25  # the variance of 0 and 1
