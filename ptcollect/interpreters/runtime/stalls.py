@@ -27,6 +27,10 @@ LOG_SECONDS = 60.0
 """The length of a wait that is logged. It is logged again whenever its length has doubled."""
 _STORE_SECONDS = 5.0
 _MOST_NAMES = 8
+_USUAL_CAUSES = (
+    ". Unless a rank is only slow or has crashed, the usual causes are unequal numbers of batches, and a call under "
+    "`if rank == 0`"
+)
 
 Phase: TypeAlias = Literal["between calls", "backward", "communicating"]
 
@@ -115,7 +119,8 @@ class StallWatcher:
         del awaited  # it keeps the private group alive, which a failure must be able to close
         text = f"ptcollect: {self._name} has waited {seconds:.0f} s for {what}"
         if reason := self._find_missing(members):
-            logger.warning("%s; %s", text, reason)
+            lacks_cause = reason.startswith("missing") and "unequal numbers" not in reason
+            logger.warning("%s; %s%s", text, reason, _USUAL_CAUSES if lacks_cause else "")
         else:
             logger.info("%s; no rank is known to be missing, so the link may be slow", text)
 

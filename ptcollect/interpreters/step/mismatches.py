@@ -14,6 +14,7 @@ from ptcollect.interpreters.step.devices import LeafDevices, compare_placements,
 
 _NUMBER = "a Python"  # how the description of a number begins
 _NUMBER_DTYPES = {f"{_NUMBER} float": "float64", f"{_NUMBER} int": "int64", f"{_NUMBER} bool": "bool"}
+_FROZEN_CAUSE = ". If it is a parameter, it may be frozen only there; all ranks need the same model and requires_grad"
 # How errors name some keys of `Proposal.facts`. The keys themselves are hashed and sent to other ranks.
 _LABELS = {
     "missing options": "missing= options",
@@ -144,9 +145,10 @@ def _check_structure(path: str, kinds: Mapping[str, _LeafKind | None], name: str
     """Raise if the tree of some rank has no place for the leaf `path`, not even a None."""
     if odd := [rank for rank, kind in kinds.items() if kind is None]:
         rank, kind = next((rank, kind) for rank, kind in kinds.items() if kind is not None)
+        cause = "" if name in ("all_gather", "tiled_all_gather") else _FROZEN_CAUSE
         raise TreeMismatchError(
             f"leaf {path!r}: {rank} has {_show(kind, name)}, {odd[0]} has no such leaf; every rank must pass the same "
-            "structure"
+            f"structure{cause}"
         )
 
 

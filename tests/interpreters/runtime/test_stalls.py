@@ -67,6 +67,7 @@ def test_stall_warning_names_only_the_rank_that_has_not_arrived(rank, n, is_firs
         assert MEAN(torch.tensor([float(rank)])) == 1
     what = "the first connection" if is_first else "the consistency check, round 1"
     assert rank or any(f"s for {what}; {expected}" in text and "rank 0 has waited" in text for text in messages)
+    assert all("unequal numbers of batches" in text for text in messages)
 
 
 @on_ranks(2)
