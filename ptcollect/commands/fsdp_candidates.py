@@ -65,6 +65,7 @@ class FSDPJob:
             state_bytes=state_bytes,
             peak_bytes=state_bytes + buffer_bytes,  # the next state is built beside the current one
             weights=weights,
+            bytes_between_nodes=(2 * micro_batches - 1) * gather.bytes_between_nodes + last.bytes_between_nodes,
         )
 
     def _predict_times(self, load: Load, pass_seconds: float, passes: int) -> dict[str, float]:

@@ -218,6 +218,7 @@ class _Job:
             warnings=tuple(_list_warnings(pipeline, loads[0], stages, group.size, numel)),
             state_bytes=state_bytes,
             peak_bytes=peak_bytes + (4 * numel if runs_on_weights(pipeline) else 0),  # the new weights
+            bytes_between_nodes=sum(load.bytes_between_nodes for load in loads) / len(cycle),
         )
 
     def _count_waiting_bytes(self, pipeline: Pipeline, numel: int) -> int:

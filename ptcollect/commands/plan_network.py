@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from ptcollect.commands.bare_numbers import note_bare_numbers
 from ptcollect.commands.candidates import check_nodes
 from ptcollect.commands.measured_network import MeasuredNetwork, read_measured_network
 from ptcollect.foundation.sizes import parse_rate, parse_seconds
@@ -59,10 +60,11 @@ class NetworkOptions:
             link = Link.load(self.file)
         except TypeError as error:  # a value in the file has the wrong type
             raise ValueError(str(error)) from error
+        notes = read_json(self.file, note_bare_numbers)
         if isinstance(link, TwoLevel) or not link.alike:
-            return JobNetwork(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE), {})
+            return JobNetwork(link, self.ranks_per_node, notes + self._note_replaced(*_BETWEEN, *_INSIDE), {})
         network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)
-        return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
+        return network._replace(notes=notes + self._note_replaced(*_BETWEEN) + network.notes)
 
     def _build_from_bench(self, measured: MeasuredNetwork, world: int) -> JobNetwork:
         """Build the network from ``bench`` results, using the command-line options for any level not measured."""

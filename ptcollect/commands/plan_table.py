@@ -23,30 +23,35 @@ def arrange_rows(choices: Sequence[Choice], advice: Sequence[Remark], *, by_loss
     mentioned = [remark.choice for remark in advice]
     mentioned += [choice.layout_stock for choice in mentioned if choice.layout_stock is not None]
     by_name = {choice.name: choice for choice in (*choices, *mentioned)}
-    others = sorted((choice for choice in by_name.values() if choice not in advised), key=lambda choice: choice.seconds)
+    others = [choice for choice in by_name.values() if choice not in advised]
+    others.sort(key=lambda choice: choice.allowance * choice.seconds)
     if by_loss:
         others.sort(key=estimate_time_to_loss)
     return advised + sorted(others, key=lambda choice: choice.row.name != STOCK)
 
 
-def format_table(choices: Sequence[Choice], stock: Choice | None, *, by_loss: bool, on_gpus: bool) -> str:
+def format_table(job: PlanJob, choices: Sequence[Choice], stock: Choice | None, *, by_loss: bool) -> str:
     """Return the table, with a line for each choice."""
-    table = [
-        ["", "Step", "Ratio to", "MB", "Msgs", "Memory", "Time to" if by_loss else "Extra"],
-        ["Choice", "time", "stock", "sent", "sent", "GB" if on_gpus else "MB", "loss" if by_loss else "steps"],
+    headings = [
+        ("", "Choice"),
+        ("Step", "time"),
+        ("Ratio to", "stock"),
+        ("MB between", "nodes") if job.spans_nodes else ("MB", "sent"),
+        ("Memory", "GB" if job.on_gpus else "MB"),
+        ("Time to", "loss") if by_loss else ("Extra", "steps"),
     ]
+    table = [list(line) for line in zip(*headings, strict=True)]
     for choice in choices:
         row = choice.row
-        marks = ("*" if row.pipeline.period > 1 else "") + ("!" if row.warnings else "")
+        marks = {"*": row.pipeline.period > 1, "!": bool(row.warnings), "x": _is_too_large(job, choice, stock)}
         bound = ">" if row.total_bytes is None else ""  # only the state is known if the ranks behave differently
         cpu_memory = bound + format_number((row.total_bytes or row.state_bytes) / 1e6)
         cells = [
-            f"{choice.name} {marks}".rstrip(),
+            f"{choice.name} {''.join(mark for mark, applies in marks.items() if applies)}".rstrip(),
             duration(choice.seconds),
             format_number(choice.seconds / stock.seconds) if stock and stock.seconds else "",
-            format_number(row.bytes / 1e6),
-            format_number(row.messages),
-            format_gigabytes(choice.gpu_bytes) if on_gpus else cpu_memory,
+            format_number((row.bytes_between_nodes if job.spans_nodes else row.bytes) / 1e6),
+            format_gigabytes(choice.gpu_bytes) if job.on_gpus else cpu_memory,
             _format_convergence(choice, by_loss=by_loss),
         ]
         table.append(cells)
@@ -64,23 +69,32 @@ def label_long_names(rows: Sequence[Choice]) -> dict[str, str]:
     return {name: f"[{number}]" for number, name in enumerate(names, start=1)}
 
 
-def format_legend(job: PlanJob, choices: Sequence[Choice], *, by_loss: bool, has_nodes: bool) -> str:
-    """Return the meaning of the table's columns and marks."""
+def list_footnotes(job: PlanJob, choices: Sequence[Choice], stock: Choice | None) -> Iterator[str]:
+    """Yield the short lines that explain the table's marks. The legend has the warnings, which are long."""
+    if any(_is_too_large(job, choice, stock) for choice in choices):
+        yield f"x Does not fit in {format_gigabytes(job.gpu_memory)} GB with room for activations."
+    for choice in choices:
+        if choice.row.pipeline.period > 1:
+            yield f"* {choice.name} synchronizes every {choice.row.pipeline.period} steps."
+
+
+def _is_too_large(job: PlanJob, choice: Choice, stock: Choice | None) -> bool:
+    return job.on_gpus and stock is not None and not choice.fits(stock, job.gpu_memory)
+
+
+def format_legend(job: PlanJob, choices: Sequence[Choice], *, by_loss: bool) -> str:
+    """Return the warnings about the table's rows, and the meaning of its columns."""
     rows = [choice.row for choice in choices]
     stock = "plain DDP" if job.is_plain_ddp_stock else f"{job.wrapper.upper()} with PyTorch's own bf16 reduction"
     memory = "the total per GPU" if job.on_gpus else "state plus peak buffers"
-    lines = [f"The stock setting is {stock}.", f"Traffic is per rank and step. Memory is {memory}."]
-    if has_nodes:
-        lines.append("Traffic includes the links within a node, except under HSDP, so a faster choice can send more.")
+    lines = [f"! Warning for {choice.name}: {warning}" for choice in choices for warning in choice.row.warnings]
+    lines += [f"The stock setting is {stock}.", f"Traffic is per rank and step. Memory is {memory}."]
     if by_loss:
         lines.append("Time to loss: until the loss that DDP reaches in 1000 steps. The advice is more cautious.")
     else:
         lines.append("Extra steps: a cautious estimate for the same loss, from small models.")
     if weights := next((row.weights for row in rows if row.weights is not None), None):
         lines.append(f"+ weights: also gathers the weights as {weights!r}.")
-    periodic = [choice for choice in choices if choice.row.pipeline.period > 1]
-    lines += [f"* {choice.name} synchronizes every {choice.row.pipeline.period} steps." for choice in periodic]
-    lines += [f"! Warning for {choice.name}: {warning}" for choice in choices for warning in choice.row.warnings]
     return "\n".join(lines)
 
 

@@ -36,7 +36,7 @@ def read_output(options):
     """Return the table's step times by name, and the advice."""
     result = invoke(plan, *options.split(), columns=1000)
     assert result.exit_code == 0, result.output
-    _, table, _, advice, _ = result.output.split("\n\n")
+    _, table, advice, _, _ = result.output.split("\n\n")
     rows = re.findall(r"^(.+?)[ *!]+([\d.]+) (µs|ms|s|min|h) ", table, re.MULTILINE)
     return {name: float(time) * UNITS[unit] for name, time, unit in rows}, advice
 

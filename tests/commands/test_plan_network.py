@@ -104,7 +104,7 @@ def test_the_output_reports_when_nvlink_is_assumed(options, assumes_nvlink):
     ],
 )
 def test_the_output_lists_exactly_the_defaults_in_use(options, defaults):
-    *_, advice, assumptions = run_plan(options)[1].split("\n\n")
+    *_, advice, _, assumptions = run_plan(options)[1].split("\n\n")
     assert re.findall(r"--([\w-]+)=", assumptions) == [*defaults.split(), "memory-bandwidth"]
     assert ("assumes 1 Gbit/s" in advice) == ("bandwidth" in defaults.split())
 

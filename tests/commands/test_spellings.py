@@ -1,9 +1,13 @@
 """The commands accept the spellings of the manual, and question numbers that could mean something else."""
 
+import json
+
 import pytest
 
+import ptcollect as pc
 from ptcollect.commands.bench import bench
 from ptcollect.commands.doctor import doctor
+from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
 
 LIMITS = [(doctor, "--timeout"), (bench, "--timeout"), (bench, "--limit")]
@@ -58,3 +62,78 @@ def test_an_impossible_number_of_local_ranks_is_a_usage_error(ranks, message):
     assert result.exit_code == 2
     assert "--local" in result.output
     assert message in result.output
+
+
+SMALL_JOB = ("--params", "10k", "--world", 4, "--ranks-per-node", 2, "--pipelines", "dense")
+
+
+@pytest.mark.parametrize(
+    ("option", "spelling", "meaning"),
+    [
+        ("--wrapper", "FSDP2", "fsdp"),
+        ("--wrapper", "HSDP", "hsdp"),
+        ("--wrapper", "DDP", "ddp"),
+        ("--param-dtype", "bf16", "bfloat16"),
+        ("--param-dtype", "torch.bfloat16", "bfloat16"),
+        ("--param-dtype", "FP32", "float32"),
+        ("--backend", "NCCL", "nccl"),
+    ],
+)
+def test_plan_accepts_the_spellings_of_the_manual(option, spelling, meaning):
+    results = [invoke(plan, *SMALL_JOB, "--backend", "nccl", option, text) for text in (spelling, meaning)]
+    assert results[0].exit_code == 0
+    assert results[0].output == results[1].output
+
+
+def test_a_dtype_that_plan_does_not_model_is_a_usage_error():
+    result = invoke(plan, *SMALL_JOB, "--backend", "nccl", "--param-dtype", "fp16")
+    assert result.exit_code == 2
+    assert """--param-dtype: expected "float32" or "bfloat16", got 'fp16'""" in result.output
+
+
+@pytest.fixture
+def plan_with_link(tmp_path):
+    def run(link):
+        file = tmp_path / "link.json"
+        if isinstance(link, pc.Link):
+            link.save(file)
+        else:
+            file.write_text(json.dumps(link))
+        result = invoke(plan, "--params", "10k", "--world", 2, "--pipelines", "dense", "--link", file)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    return run
+
+
+def test_a_bare_number_in_a_link_file_keeps_its_meaning(plan_with_link):
+    output = plan_with_link({"bandwidth": 1000, "latency": 20})
+    assert "Network: 0.008 Mbit/s, 20 s round trip" in output
+    assert 'is ambiguous, and is read as 20 s. Write "20s" or "20ms".' in output
+    assert 'is ambiguous, and is read as 1000 B/s. Write "1000B/s" or "1000Mbit/s".' in output
+
+
+@pytest.mark.parametrize(
+    ("link", "key"),
+    [
+        ({"bandwidth": "1gbit", "message_overhead": 1.5}, "message_overhead"),
+        ({"bandwidth": "1gbit", "latency": [[0, 20], [20, 0]]}, "latency"),
+        ({"inside": {"bandwidth": "9gbit"}, "between": {"bandwidth": 1000}, "ranks_per_node": 1}, "bandwidth"),
+    ],
+)
+def test_each_kind_of_entry_in_a_link_file_is_questioned(plan_with_link, link, key):
+    (note,) = (line for line in plan_with_link(link).splitlines() if "ambiguous" in line)
+    assert note.startswith(f'"{key}"')
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        {"bandwidth": 125000000, "latency": 0.02, "message_overhead": 0},
+        {"bandwidth": "1000B/s", "latency": "20s"},
+        {"bandwidth": [[1, 1e9], [1e9, 1]]},
+        pc.Link("1mbit", latency="2s"),
+    ],
+)
+def test_a_clear_or_saved_link_file_is_not_questioned(plan_with_link, link):
+    assert "ambiguous" not in plan_with_link(link)

@@ -108,3 +108,5 @@ class ShardedModel:
         seconds = latency + sharers * bytes_per_rank / link.bandwidth
         load.latency_seconds[port] = load.latency_seconds.get(port, 0.0) + latency
         load.link_seconds[port] = load.link_seconds.get(port, 0.0) + seconds
+        if port == "uplink":
+            load.bytes_between_nodes += bytes_per_rank

@@ -50,6 +50,8 @@ class Load:
     fused_bytes: int = 0
     """The size of the packets of what is encoded with a residual by a codec that has kernels."""
     traffic: Traffic = field(default_factory=Traffic)
+    bytes_between_nodes: float = 0.0
+    """The payload that leaves the node, as the mean over the node's ranks."""
     has_local_rounds: bool = False
     """Whether some rounds stay within the node, as the sum before a reduction between nodes does."""
     has_all_reduce: bool = False
@@ -71,7 +73,7 @@ def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, li
     with torch.no_grad(), ShapeCache():
         rank.run(pipeline, tree, state, check)
     rank.load.host_seconds = rank.host_seconds + len(optree.tree_leaves(tree)) * _LEAF_HOST_SECONDS
-    rank.load.traffic = rank.traffic
+    rank.load.traffic, rank.load.bytes_between_nodes = rank.traffic, rank.bytes_between_nodes
     return rank.load
 
 

@@ -85,6 +85,8 @@ class OneRank(Tracer):
         self.cluster, self.shape, self.rank, self.link, self.speeds = cluster, cluster.shape, rank, link, speeds
         self.place = {axis: members(self.shape, rank, axis).index(rank) for axis in self.shape}
         self.traffic = Traffic()
+        self.bytes_between_nodes = 0.0
+        """The payload that leaves the node, as the mean over the node's ranks."""
         self.time = self.host_seconds = 0.0
         self.stages: defaultdict[str, float] = defaultdict(float)
         """Seconds by stage waited for and by work, as in `Plan`."""
@@ -201,15 +203,24 @@ class OneRank(Tracer):
         axis = request.about.axis if request.about.axis in self.shape else next(iter(self.shape))
         if isinstance(request, _Again):
             _, offsets, size, is_local, _ = request.made
+            self._count_between_nodes(axis, offsets, size * request.times, is_local=is_local)
             arrival = self._arrival(axis, offsets, size, request.times, is_local=is_local)
             return _Reply(request.about.stage, arrival, None)
         self.traffic.count(request, self.place[axis], self.shape[axis])
         self.host_seconds += self._estimate_host_seconds(request)
         exchange = request.as_exchange() if isinstance(request, Collective) else request
         assert isinstance(exchange, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
-        # Outside a reducer, a subgroup is the node in which `shard` exchanges.
-        arrival = self._arrival(axis, *self._messages(exchange, axis), is_local=bool(request.about.subgroup))
+        is_local = bool(request.about.subgroup)  # outside a reducer, a subgroup is the node in which `shard` exchanges
+        offsets, size = self._messages(exchange, axis)
+        if not exchange.control:
+            self._count_between_nodes(axis, offsets, size, is_local=is_local)
+        arrival = self._arrival(axis, offsets, size, is_local=is_local)
         return _Reply(request.about.stage, arrival, _make_incoming_packets(exchange))
+
+    def _count_between_nodes(self, axis: Any, offsets: Sequence[int], size: int, *, is_local: bool) -> None:
+        for offset in offsets:
+            way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
+            self.bytes_between_nodes += size * way.uplink_share
 
     def _messages(self, request: Exchange, axis: str | None) -> tuple[tuple[int, ...], int]:
         """Return the rank offsets that this rank sends to, and the size of the largest message in bytes."""
@@ -258,6 +269,7 @@ class OneRank(Tracer):
             leaving[0].latency,
             fmean(route.latency + route.overhead for route in routes),
             fmean(route.seconds_per_byte for route in routes),
+            fmean(route.out[0] == "uplink" for route in routes),
         )
         return way
 
@@ -273,6 +285,8 @@ class _Way(NamedTuple):
     overhead: float
     """How long a message takes, latency included: the mean over ranks, since in a ring it goes by all of them."""
     seconds_per_byte: float
+    uplink_share: float
+    """The fraction of a node's ranks whose message leaves the node."""
 
 
 def _make_incoming_packets(request: Exchange) -> dict[int, Packet]:

@@ -79,6 +79,7 @@ class Plan:
     host_seconds: float = field(default=0.0, repr=False)
     """The estimated Python time that the busiest rank needs to launch its messages; it overlaps the network time."""
     _estimate_peak: Callable[[], int | None] | None = field(default=None, repr=False, compare=False)
+    _bytes_between_nodes: float = field(default=0.0, repr=False, compare=False)  # the mean over the ranks
 
     @functools.cached_property
     def peak_bytes(self) -> int | None:
@@ -214,6 +215,7 @@ def _add_plans(first: Plan, second: Plan) -> Plan:
     stages = {name: first.stages.get(name, 0) + second.stages.get(name, 0) for name in first.stages | second.stages}
     seconds, every_rank = first.seconds + second.seconds, first.every_rank and second.every_rank
     counts["host_seconds"] = first.host_seconds + second.host_seconds
+    counts["_bytes_between_nodes"] = first._bytes_between_nodes + second._bytes_between_nodes
     return replace(first, seconds=seconds, stages=stages, timeline=None, every_rank=every_rank, **counts)
 
 
@@ -230,7 +232,14 @@ def _plan_all_ranks(
     last = max(range(n), key=run.seconds.__getitem__)
     counts = run.bytes, run.messages, run.rounds, run.agreement_bytes
     host = max(run.host_seconds or [0.0])
-    return Plan(pipeline, n, run.seconds[last], run.stages[last], *counts, timeline=run.timeline, host_seconds=host)
+    cost = Plan(pipeline, n, run.seconds[last], run.stages[last], *counts, timeline=run.timeline, host_seconds=host)
+    return replace(cost, _bytes_between_nodes=_count_between_nodes(run.timeline, cluster) / n)
+
+
+def _count_between_nodes(timeline: Timeline | None, cluster: Cluster) -> int:
+    """Return the payload bytes that all ranks together send to other nodes."""
+    payloads = [] if timeline is None else [each for each in timeline.messages if each.stage != "agreement"]
+    return sum(each.size for each in payloads if cluster.labels[each.source] != cluster.labels[each.destination])
 
 
 def _plan_representative_rank(
@@ -275,7 +284,8 @@ def _plan_representative_rank(
     last = max(ranks, key=lambda rank: rank.time)
     sent = [rank.traffic for rank in ranks] * (n // len(ranks))
     host = max(rank.host_seconds for rank in ranks)
-    return Plan(pipeline, n, last.time, dict(last.stages), **by_rank(sent), every_rank=False, host_seconds=host)
+    cost = Plan(pipeline, n, last.time, dict(last.stages), **by_rank(sent), every_rank=False, host_seconds=host)
+    return replace(cost, _bytes_between_nodes=ranks[0].bytes_between_nodes)
 
 
 def read_world(world: Any) -> dict[Any, int]:
