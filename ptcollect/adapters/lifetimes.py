@@ -1,4 +1,9 @@
-"""Frees the models of earlier trials. A model and its handle form a cycle, which only a garbage collection breaks."""
+"""Frees the models of earlier trials. A model and its handle form a cycle, which only a garbage collection breaks.
+
+With ten million Python objects, a collection takes about 0.45 s of CPU time. So the first model costs none, and each
+later one at most two. ``gc.freeze()`` before the first trial exempts the objects that exist by then, such as a data
+set.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`ManualAllReduceCheck`: notices a loop that still all-reduces its gradients after `attach`."""
+"""`ManualAllReduceCheck`: notices a loop that still all-reduces its gradients after `attach`.
+
+It checks once, at an optimizer's second step, whether the loop has all-reduced as many elements as the gradients have.
+It misses an all-reduce inside ``optimizer.step()``, unless that step has a closure.
+"""
 
 from __future__ import annotations
 

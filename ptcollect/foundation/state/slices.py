@@ -9,6 +9,10 @@ load template cannot have new keys, so the slices are stored in the upper half o
 (see `slots.py`). Each twin has a fixed range of slots, its band. A band holds the slices of the shared entries,
 followed by the slices of each rank's entries. Bands do not depend on the number of twins, so a load template can
 request all of them.
+
+Only a model above 8M parameters is sliced, and only on at most 16 ranks per node and 512 nodes, or 30 nodes with
+`error_feedback`. Each node keeps a whole copy on the host. On Linux its ranks share that copy, except from loading
+weights or a gathered checkpoint until the next round.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 In a two-level reduction, a rank compresses only its share of each bucket, so only those elements have a residual. In
 memory they are stored as `Spans`, which users never see. A checkpoint has one key per range, such as
 ``"fc.weight [elements 1024:2048 of shape 4096x1024]"``, which is enough to rebuild the full tensor.
+
+That applies under DDP on several nodes, except with float16 parameters, `shard`, `low_rank`, custom stages or an option
+of `error_feedback`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A group's sequence number is not enough. gloo also counts sends and receives, which differ between ranks, and the number
 does not tell which thread has entered a collective, or whether it has ended.
+
+torch 2.16 lists a failed collective as still running. It does not list the collectives of ptcollect's own NCCL
+communicators, so its dump of a hang omits them.
 """
 
 from __future__ import annotations

@@ -334,6 +334,8 @@ def retains_tensors(backend: Any, device: torch.device) -> bool:
     The legacy NCCL backend does so until the device has run the operation, which can be a backward pass after the
     launch: it calls ``record_stream``, and its watchdog holds some tensors. Other allocators than torch's own reject an
     address that they have not returned.
+
+    So up to torch 2.14, an allocator such as ``backend:cudaMallocAsync`` can take twice the gradient.
     """
     is_legacy_nccl = type(backend).__name__ == _BACKENDS["nccl"]
     return is_legacy_nccl and device.type == "cuda" and torch.cuda.get_allocator_backend() == "native"

@@ -2,6 +2,8 @@
 
 By default gloo listens where the host name resolves, which is loopback on Debian. A job that only uses NCCL has had no
 reason to correct that, so the address is derived from ``NCCL_SOCKET_IFNAME`` or from the route to the store.
+
+``GLOO_SOCKET_IFNAME`` takes precedence over both. Above 16 ranks, only the first interface that it lists is used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The line that the ``ptcollect`` logger gives when a pipeline first runs."""
+"""The line that the ``ptcollect`` logger gives when a pipeline first runs.
+
+`rounds` and calls on `Peers` do not log it.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,11 @@ round leaves its barrier if a peer waits in such a user call.
 
 In a delayed round, a rank registers its arrival when it sends, and waits only when it applies the result. If that step
 also exchanges buffers or optimizer state, the ranks wait at a barrier before that exchange.
+
+Without a common store, no round is postponed. Without a flight recorder, a rank is assumed to have skipped a step if it
+has started one more operation than the others and makes no progress. On gloo, the loop's own sends count as operations,
+so a rank that is merely slow can then cause a postponement. After local steps on NCCL, a round waits until torch's
+watchdog has seen the loop's collectives end: up to 1 s on torch 2.16, and 0.1 s up to 2.14.
 """
 
 from __future__ import annotations

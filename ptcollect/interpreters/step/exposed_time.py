@@ -1,4 +1,8 @@
-"""Measures how long training waits for a pipeline: with the host's clock, or with events in the device's stream."""
+"""Measures how long training waits for a pipeline: with the host's clock, or with events in the device's stream.
+
+On a device, it can miss the wait of a custom stage that reads from the device during backward. Between FSDP2's shards,
+it includes FSDP's copies into and out of its buffers.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Under ``attach(group="nodes")``, the ranks of a node are twins. Each twin reduces one slice of every bucket with its own
 group, and the twins then all-gather the slices. A node thus sends the model once, instead of once per rank.
+
+Each twin sends the whole model in `Attachment.finish`, with `all_reduce`, `auto_reduce`, `push_sum`, `capped_avg` or a
+custom reducer, and if DDP has a hook or ignores a parameter of the round.
 """
 
 from __future__ import annotations

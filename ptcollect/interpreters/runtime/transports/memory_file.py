@@ -2,6 +2,8 @@
 
 The file for packets is sparse, and each rank allocates in a region of its own. A region consists of segments that
 double in size, and a process maps a segment when it first needs it. So memory and address space follow the traffic.
+
+The files are closed to other users, do not use /dev/shm, and are released when the last rank ends.
 """
 
 from __future__ import annotations

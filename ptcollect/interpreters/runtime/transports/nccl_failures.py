@@ -1,4 +1,8 @@
-"""Prevents and explains failures of NCCL that no peer has caused, such as a lack of memory."""
+"""Prevents and explains failures of NCCL that no peer has caused, such as a lack of memory.
+
+Without P2P, NCCL 2.30's connections for ptcollect can take 116 MB of /dev/shm on 2 GPUs and 1.4 GB on 8, against 39 and
+154 MB for DDP. Docker's default is 64 MB.
+"""
 
 from __future__ import annotations
 
