@@ -117,7 +117,7 @@ def test_cpu_recommendations_match_the_plan_command(nodes, ratio, text, is_tunin
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
 def test_diloco_short_names_parse_to_the_documented_settings(text):
-    page = (DOCS / "local_sgd.md").read_text(encoding="utf-8")
+    page = (DOCS / "api" / "parameters.md").read_text(encoding="utf-8")
     row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", page, re.MULTILINE)
     stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]
     stages += [pc.error_feedback()] * ("error feedback" in row[3])
