@@ -22,6 +22,7 @@ nav:
       - Custom stages: extending.md
       - Implementing a method: methods.md
       - Derivatives and virtual ranks: functional.md
+      - Byzantine-robust aggregation: byzantine.md
   - Look up:
       - API:
           - Overview: api/index.md
