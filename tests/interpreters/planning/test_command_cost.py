@@ -24,7 +24,7 @@ from tests.interpreters.planning.test_plan import run
 )
 def test_the_reported_step_time_includes_compute(params, bandwidth, dense, bf16):
     link = ("--bandwidth", bandwidth, "--latency", "0s")
-    output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "bf16").output
+    output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "dense,bf16").output
     rows = [re.split(" {2,}", line) for line in output.split("\n\n")[1].splitlines()[3:]]
     times = {row[0]: (row[1], row[2]) for row in rows}
     assert times["dense"] == (dense, "1")  # 4 s of communication
