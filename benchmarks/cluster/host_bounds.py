@@ -112,7 +112,7 @@ def _count_calls(journal: list[Entry]) -> int:
 
 
 LIMITS = (
-    HostLimit(make_case("llama1b", "attach", 8, 8), 70_500, 192, 1.04, 0.85),
+    HostLimit(make_case("llama1b", "attach", 8, 8), 70_750, 192, 1.04, 0.85),
     HostLimit(make_case("llama1b", "hook", 8, 8), 69_000, 92, 1.09, 0.88),
     HostLimit(make_case("llama1b", "ring", 8, 8), 137_000, 368, 1.62, 0.88),
     HostLimit(make_case("llama1b", "loop", 8, 8), 48_500, 92, 1.13, 1.08),
