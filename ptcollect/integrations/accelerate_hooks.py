@@ -2,7 +2,7 @@
 
 After ``free_memory``, the hooks serve a handle only as long as the program keeps its model. That can differ by rank,
 so it must not decide who enters a collective. A handle that averages its model is therefore held until it is removed.
-The others communicate only in ``load_state``, where the ranks first agree on the handles that all of them still have.
+Those with state also communicate in ``load_state``, where the ranks first agree on the handles that all still have.
 """
 
 from __future__ import annotations
@@ -18,16 +18,23 @@ from typing import Any
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.binding import MetricsLog
-from ptcollect.integrations.parts import resume, save_part
+from ptcollect.integrations.part_files import commit_draft, make_key, remove_parts, write_draft
+from ptcollect.integrations.parts import gather_objects
+from ptcollect.integrations.resuming import has_state, refuse_saved_state, resume
 
 
 class _Entry:
-    """One handle, and the `name` of its metrics and of its folder in a checkpoint."""
+    """One handle, and the `name` of its metrics and of its folder in a checkpoint.
 
-    def __init__(self, handle: Attachment, name: str) -> None:
-        self.find_handle, self.name = weakref.ref(handle), name
+    `trial` counts the calls of ``free_memory`` before it, after each of which accelerate numbers its models anew.
+    """
+
+    def __init__(self, handle: Attachment, name: str, trial: int) -> None:
+        self.find_handle, self.name, self.trial = weakref.ref(handle), name, trial
+        self.has_state = has_state(handle.pipeline)
         self.metrics = MetricsLog(weakref.proxy(handle), handle._steps, name)
         self.held: Attachment | None = handle
         """None once ``free_memory`` has released it."""
@@ -40,10 +47,13 @@ class AcceleratorHooks:
     def __init__(self, accelerator: Any) -> None:
         self._accelerator, self._checkpoint = accelerator, ""
         self._entries: dict[int, _Entry] = {}  # by a number that is the same on all ranks, the oldest first
-        self._count = 0
+        self._count = self._trial = 0
+        self._after_save: list[Callable[[], None]] | None = None
+        """What must wait until accelerate has replaced its own files; None outside ``save_state``."""
         undo = self._undo = ExitStack()
         undo.callback(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
         # accelerate has no hooks at these points.
+        undo.callback(wrap_method(accelerator, "save_state", self._save_state))
         undo.callback(wrap_method(accelerator, "load_state", self._load_state))
         undo.callback(wrap_method(accelerator, "log", self._log))
         undo.callback(wrap_method(accelerator, "save_model", self._save_average))
@@ -57,7 +67,7 @@ class AcceleratorHooks:
     def add_handle(self, handle: Attachment, name: str) -> None:
         """Serve `handle` until it is removed, or freed after ``free_memory``."""
         number, self._count = self._count, self._count + 1
-        entry = self._entries[number] = _Entry(handle, name)
+        entry = self._entries[number] = _Entry(handle, name, self._trial)
         # A hook of its own keeps its place among the user's hooks.
         entry.remove_save_hook = self._accelerator.register_save_state_pre_hook(partial(self._save, number)).remove
         handle.on_remove(partial(self._drop_entry, number))
@@ -73,9 +83,25 @@ class AcceleratorHooks:
         return {number: handle for number, handle in handles.items() if handle is not None}
 
     def _select_checkpointed(self, handles: dict[int, Attachment]) -> dict[int, Attachment]:
-        """Keep the latest handle of each name: after ``free_memory``, accelerate numbers its models anew."""
-        latest = {self._entries[number].name: number for number in handles}
+        """Keep one handle of each name: in its latest trial, the latest that has state, or else the latest."""
+        ordered = sorted(handles, key=lambda number: (self._entries[number].trial, self._entries[number].has_state))
+        latest = {self._entries[number].name: number for number in ordered}
         return {number: handles[number] for number in sorted(latest.values())}
+
+    def _explain_unsaved(self, handles: dict[int, Attachment]) -> str:
+        """Return a message if a handle has state that another handle of its model keeps out of checkpoints."""
+        owners = self._select_checkpointed(handles)
+        models = {(self._entries[number].name, self._entries[number].trial) for number in owners}
+        registered = self._accelerator._custom_objects
+        for number, handle in handles.items():
+            entry = self._entries[number]
+            is_saved = number in owners or any(each is handle for each in registered)
+            if entry.has_state and not is_saved and (entry.name, entry.trial) in models:
+                return (
+                    f"a checkpoint holds the state of one handle for each model, so it lacks that of {handle!r}; call "
+                    "accelerator.register_for_checkpointing() with that handle"
+                )
+        return ""
 
     def _collect_released(self) -> None:
         if any(entry.held is None and entry.find_handle() for entry in self._entries.values()):
@@ -83,6 +109,7 @@ class AcceleratorHooks:
 
     def _free_memory(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = method(*args, **kwargs)  # it collects garbage before it drops the models
+        self._trial += 1
         for entry in self._entries.values():
             if entry.held is not None and not entry.held._sends_in_finish:
                 entry.held = None
@@ -92,9 +119,33 @@ class AcceleratorHooks:
                 entry.remove_save_hook()
         return result
 
-    def _save(self, number: int, models: object, weights: object, folder: str) -> None:
-        if handle := self._select_checkpointed(self._list_handles()).get(number):
-            save_part(handle, Path(folder, self._entries[number].name))
+    def _save_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if problem := self._explain_unsaved(self._list_handles()):
+            warn_caller(f"ptcollect: load_state will refuse this checkpoint, because {problem}", RuntimeWarning)
+        actions = self._after_save = []
+        try:
+            result = method(*args, **kwargs)
+        finally:
+            self._after_save = None
+        for action in actions:
+            action()
+        return result
+
+    def _save(self, number: int, models: object, weights: object, checkpoint: str) -> None:
+        if (handle := self._select_checkpointed(self._list_handles()).get(number)) is None:
+            return
+        folder = Path(checkpoint, self._entries[number].name)
+        if draft := write_draft(handle, folder):
+            action: Callable[[], None] = partial(commit_draft, draft, handle.slot, folder)
+            replaces_files = (folder / make_key(handle.slot).name).exists()
+        elif _writes_weights(self._accelerator):
+            action, replaces_files = partial(remove_parts, folder), True
+        else:
+            return
+        if replaces_files and self._after_save is not None:
+            self._after_save.append(action)
+        else:
+            action()
 
     def _note_checkpoint(self, models: object, folder: str) -> None:
         self._checkpoint = folder
@@ -103,12 +154,16 @@ class AcceleratorHooks:
         method(*args, **kwargs)  # gives every rank the weights of the first
         self._collect_released()  # a finished trial would try to load another model's state
         handles = self._list_handles()
-        common = _intersect_over_ranks(set(handles))
-        handles = {number: handle for number, handle in handles.items() if number in common}
+        if any(entry.has_state for entry in self._entries.values()):  # otherwise, one rank may load alone
+            common = set.intersection(*gather_objects(set(handles)))
+            handles = {number: handle for number, handle in handles.items() if number in common}
+        if problem := self._explain_unsaved(handles):
+            raise PipelineError(f"load_state: {problem}")
         for number, handle in self._select_checkpointed(handles).items():
             entry = self._entries[number]
             handle.reset()
-            resume(handle, self._checkpoint, entry.name)
+            load = resume if entry.has_state else refuse_saved_state
+            load(handle, self._checkpoint, entry.name)
             entry.metrics = MetricsLog(weakref.proxy(handle), handle._steps, entry.name)
 
     def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
@@ -129,12 +184,9 @@ class AcceleratorHooks:
         method(*args, **kwargs)  # it destroys the group
 
 
-def _intersect_over_ranks(numbers: set[int]) -> set[int]:
-    if not dist.is_initialized():
-        return numbers
-    gathered: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(gathered, numbers)
-    return numbers.intersection(*gathered)
+def _writes_weights(accelerator: Any) -> bool:
+    on_each_node = accelerator.project_configuration.save_on_each_node
+    return bool(accelerator.is_local_main_process if on_each_node else accelerator.is_main_process)
 
 
 def install_hooks(accelerator: Any) -> AcceleratorHooks:

@@ -4,25 +4,27 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-import fsspec
-from torch import nn
+from torch import Tensor, nn
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.codecs.codec import Codec
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.options import LossScale
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
-from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
+from ptcollect.integrations.lightning_folders import name_folder, remove_with_folder, save_with_folder
+from ptcollect.integrations.parts import gather_objects, load_parts
+from ptcollect.integrations.resuming import has_state, load_state, report_fresh_state
+from ptcollect.integrations.weight_samples import choose_names, lies_outside, sample_weights
 from ptcollect.interpreters.runtime.process_groups import ALONE
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
@@ -54,6 +56,9 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
     The callback finds the GradScaler, logs ``ptcollect/*``, and saves its state with each checkpoint. When training
     ends, all ranks have the same model. It works with ``lightning`` and with ``pytorch_lightning``.
 
+    Another ``fit()`` continues the pipeline's state. A parameter pipeline starts anew if Lightning has loaded other
+    weights in between, as ``test(ckpt_path="best")`` does.
+
     The state of other callbacks is saved per rank. An EMA among their attributes is averaged with the model if it is a
     copy of the module, a dict by parameter name, or a list in the parameters' order. Resuming is only as exact as
     Lightning's own: 2.6 repeats a batch when a run with ``max_steps`` resumes at the end of an epoch.
@@ -78,7 +83,12 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         **options: any other keyword arguments of `attach`.
     """
 
-    _metrics: MetricsLog | None = None  # also for a callback that an earlier release has pickled
+    # These defaults also serve a callback that an earlier release has pickled.
+    _metrics: MetricsLog | None = None
+    _final_sample: Mapping[str, Tensor] = {}
+    """Of the weights at the end of the latest ``fit()`` with a parameter pipeline."""
+    _has_loaded_weights = False
+    """Whether Lightning has loaded a checkpoint since that ``fit()`` began."""
 
     def __init__(
         self,
@@ -132,17 +142,17 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             collectives=trainer.accumulate_grad_batches,  # it broadcasts at every batch whether SIGTERM has arrived
         )
         if trainer.ckpt_path:
-            self._resume(handle, trainer.ckpt_path, trainer.global_step)
+            self._resume(handle, trainer)
         elif previous is not None:
-            handle.load_state_dict(previous.read_whole_state())
+            self._continue_run(handle, previous)
+        self._final_sample, self._has_loaded_weights = {}, False
         self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
         self._metrics = MetricsLog(handle, self._step)
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
-        has_state = self.pipeline.stateful or runs_on_weights(self.pipeline)
-        self._uses_folder = has_state and (is_sharded or not gathers)
+        self._uses_folder = has_state(self.pipeline) and (is_sharded or not gathers)
         if self._uses_folder:  # also for saves after training; callbacks are not told a checkpoint's path
-            for name, around in ("save_checkpoint", self._save_with_folder), ("remove_checkpoint", _remove_checkpoint):
+            for name, around in ("save_checkpoint", self._save_with_folder), ("remove_checkpoint", remove_with_folder):
                 self._folder_hooks.callback(wrap_method(trainer.strategy, name, partial(around, trainer)))
         if self._averages:
             # Around the hooks of all callbacks, some of which swap an EMA in and out.
@@ -165,32 +175,45 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         *args: Any,
         **kwargs: Any,
     ) -> None:
-        """Write the per-rank state files, then the checkpoint. Older state files are deleted only after that."""
+        save_file = partial(save, checkpoint, filepath, *args, **kwargs)
         if self.handle is None or not self._uses_folder or "callbacks" not in checkpoint:  # as with weights_only
-            save(checkpoint, filepath, *args, **kwargs)
-            return
-        folder, current = _name_folder(trainer.strategy.broadcast(filepath)), f"step-{trainer.global_step}"
-        save_part(self.handle, f"{folder}/{current}")
-        trainer.strategy.barrier()
-        save(checkpoint, filepath, *args, **kwargs)
-        trainer.strategy.barrier()
-        files, root = fsspec.core.url_to_fs(folder)
-        for path in files.ls(root, detail=False) if trainer.local_rank == 0 else ():
-            if not path.endswith(f"/{current}"):
-                _remove_files(files, path)
+            save_file()
+        else:
+            save_with_folder(self.handle, trainer, filepath, save_file)
 
-    def _resume(self, handle: Attachment, path: Any, step: int) -> None:
+    def _resume(self, handle: Attachment, trainer: Any) -> None:
+        path, step = trainer.ckpt_path, trainer.global_step
+        how_to_skip = f'delete checkpoint["callbacks"]["{self.state_key}"] in the module\'s on_load_checkpoint'
+        load = partial(load_state, handle, how_to_skip=how_to_skip, is_alone=trainer.world_size == 1)
         if not self._loaded:
             report_fresh_state(handle, path)
         elif _IN_FOLDER not in self._loaded:
-            handle.load_state_dict(self._loaded)
+            load(self._loaded)
         else:
-            folder = _name_folder(os.path.realpath(path) if Path(path).is_symlink() else path)
-            if not (load_parts(handle, f"{folder}/step-{step}") or load_parts(handle, folder)):  # format 2 had no steps
+            folder = name_folder(os.path.realpath(path) if Path(path).is_symlink() else path)
+            # Format 2 had no folders for steps.
+            if not (load_parts(handle, f"{folder}/step-{step}", load) or load_parts(handle, folder, load)):
                 raise PipelineError(
                     f"cannot find the state of {handle!r} in {folder}/step-{step}; copy that folder together with the "
-                    "checkpoint"
+                    f"checkpoint. To resume with a fresh state, {how_to_skip}"
                 )
+
+    def _continue_run(self, handle: Attachment, previous: Attachment) -> None:
+        """Take over the state of the previous ``fit()``, unless Lightning has loaded other weights since."""
+        sample = sample_weights(handle._claim.parameters, self._final_sample)
+        has_changed = lies_outside(sample, [dict(self._final_sample)])
+        if self._has_loaded_weights and runs_on_weights(handle.pipeline):
+            is_alone = handle.slot.ranks == 1
+            if any([has_changed] if is_alone else gather_objects(has_changed)):
+                return
+        handle.load_state_dict(previous.read_whole_state())
+        if has_changed:
+            warn_caller(
+                "ptcollect: other weights were loaded since the previous fit(), and the next round treats that change "
+                "as training, so it may overshoot them; set the SyncCallback's handle to None before fit(). This is "
+                "harmless if your own loop has trained them",
+                RuntimeWarning,
+            )
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self.handle is None or self._metrics is None or trainer.global_step == self._step:
@@ -211,9 +234,13 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             self.handle.finish()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        if self.handle is not None:
-            self.handle.finish()
-            self.handle.remove()
+        if self.handle is None:
+            return
+        self.handle.finish()
+        self.handle.remove()
+        if runs_on_weights(self.handle.pipeline):
+            params = self.handle._claim.parameters
+            self._final_sample = sample_weights(params, choose_names(params))
 
     def __getstate__(self) -> dict[str, Any]:
         # A handle is pickled as None anyway, but with a warning that is meant for checkpoints.
@@ -231,6 +258,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         self._loaded = {}
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        self._has_loaded_weights = True
         # Written by the callback that earlier manuals showed. Lightning calls load_state_dict after this.
         self._loaded = checkpoint.get("callbacks", {}).get("Synchronise", {})
 
@@ -247,18 +275,3 @@ def _find_companions(trainer: Any, pl_module: Any) -> dict[str, Any]:
         if not type(callback).state_dict.__module__.startswith(("lightning.", "pytorch_lightning.", "ptcollect.")):
             companions[callback.state_key] = callback
     return companions
-
-
-def _remove_checkpoint(trainer: Any, remove: Callable[[Any], None], filepath: Any) -> None:
-    remove(filepath)
-    if trainer.local_rank == 0:
-        _remove_files(*fsspec.core.url_to_fs(_name_folder(filepath)))
-
-
-def _remove_files(files: Any, path: str) -> None:
-    with suppress(OSError):  # on a shared disk, the first ranks of all nodes try
-        files.rm(path, recursive=True)
-
-
-def _name_folder(checkpoint: Any) -> str:
-    return f"{checkpoint}.ptcollect"

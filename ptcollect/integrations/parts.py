@@ -1,16 +1,12 @@
-"""Saves and loads a handle's state in a framework's checkpoint folder. Each rank independently writes one file."""
+"""Loads a handle's state from the per-rank files (parts) in a framework's checkpoint folder."""
 
 from __future__ import annotations
 
-import logging
-import re
 import warnings
-from contextlib import suppress
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
-import fsspec
-import torch
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
@@ -20,12 +16,13 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slices import count_saved_twins
 from ptcollect.foundation.state.slots import Slot, merge_parts
+from ptcollect.integrations.moved_parts import Disk, assign_saved_ranks, describe_disk, move_entries
+from ptcollect.integrations.part_files import PartKey, list_parts, open_folder, save_part
 from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
-SUBFOLDER = "ptcollect"
-"""Where the state is, inside a framework's checkpoint folder."""
+__all__ = ["gather_objects", "load_parts", "save_part"]
 
-_NAME = re.compile(r"group(\d+)-rank(\d+)-of-(\d+)\.pt")
+T = TypeVar("T")
 
 
 class _Report(NamedTuple):
@@ -43,82 +40,57 @@ class _Report(NamedTuple):
     """Whether it has read a part of any rank but the first."""
 
 
-def save_part(handle: Attachment, folder: str | Path) -> None:
-    """Atomically write this rank's state file into `folder`, which may be a URL."""
-    if not (state := handle.state_dict(gather=False)):
-        return
-    (files, root), slot = fsspec.core.url_to_fs(str(folder)), handle.slot
-    path = f"{root}/{_name_part(slot.group, slot.rank, slot.ranks)}"
-    try:
-        files.makedirs(root, exist_ok=True)
-        with files.open(f"{path}.tmp", "wb") as file:
-            torch.save(state, file)
-        files.mv(f"{path}.tmp", path)
-    except (OSError, RuntimeError) as error:
-        raise PipelineError(f"cannot write {path} ({error}); check that every rank can write there") from error
-    for key in _list_parts(files, root):
-        if key[2] != slot.ranks or key[0] >= slot.groups:  # an earlier save with another world size
-            with suppress(FileNotFoundError):
-                files.rm(f"{root}/{_name_part(*key)}")
+def gather_objects(value: T) -> list[T]:
+    """Return the `value` of each rank of the world."""
+    values = [value] * (dist.get_world_size() if dist.is_initialized() else 1)
+    if len(values) > 1:
+        dist.all_gather_object(values, value)
+    return values
 
 
-def load_parts(handle: Attachment, folder: str | Path) -> bool:
+def load_parts(handle: Attachment, folder: str | Path, load: Callable[[State], None] | None = None) -> bool:
     """Load what `save_part` wrote, and return whether any rank has found something. All ranks must call this.
+
+    `load` takes the place of ``handle.load_state_dict``.
 
     Raises:
         PipelineError: on all ranks, if a part is missing, truncated or of another step; it names the file.
     """
-    state, own = _read_parts(handle, str(folder))
-    reports: list[Any] = [own] * (dist.get_world_size() if dist.is_initialized() else 1)
-    if len(reports) > 1:
-        dist.all_gather_object(reports, own)
-    if any(report.steps or report.error for report in reports):
+    load = load or handle.load_state_dict
+    state, report = _read_parts(handle, folder, handle.slot)
+    reports = gather_objects(report)
+    if any(each.steps or each.error for each in reports):
+        if not all(each.steps for each in reports):
+            state, reports = _read_moved_parts(handle, folder) or (state, reports)
         _check_reports(handle, reports, folder)
-        handle.load_state_dict(state)
-    elif any(report.is_distributed for report in reports):
-        _load_distributed(handle, folder)
+        load(state)
+    elif any(each.is_distributed for each in reports):
+        _load_distributed(handle, folder, load)
     else:
         return False
     return True
 
 
-def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDER) -> None:
-    """Load the state from a framework's checkpoint folder, if it has one."""
-    if load_parts(handle, Path(checkpoint, subfolder)):
-        return
-    single_file = Path(checkpoint, "ptcollect.pt")  # written by the callback that earlier manuals showed
-    if single_file.exists():
-        handle.load_state_dict(torch.load(single_file, map_location="cpu", weights_only=True))
-    else:
-        report_fresh_state(handle, checkpoint)
+def _read_moved_parts(handle: Attachment, folder: str | Path) -> tuple[State, list[_Report]] | None:
+    """Read a part on this rank's disk as its own, if nodes have swapped their ranks. All ranks must call this."""
+    own = describe_disk(handle, list_parts(*open_folder(folder)))
+    disks: list[Disk] = gather_objects(own)
+    if (saved_ranks := assign_saved_ranks(disks)) is None:
+        return None
+    saved_rank = saved_ranks[disks.index(own)]
+    state, report = _read_parts(handle, folder, own.slot._replace(rank=saved_rank))
+    return move_entries(state, saved_rank, own.slot.rank), gather_objects(report)
 
 
-def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
-    """Log that `checkpoint` was written without ptcollect."""
-    if handle.pipeline.stateful:
-        logging.getLogger("ptcollect").warning(
-            "%s has no state of %r: the pipeline starts from its initial state", checkpoint, handle.pipeline
-        )
-
-
-def _name_part(group: int, rank: int, ranks: int) -> str:
-    return f"group{group}-rank{rank}-of-{ranks}.pt"
-
-
-def _list_parts(files: Any, root: str) -> list[tuple[int, int, int]]:
-    names = [path.rpartition("/")[2] for path in files.ls(root, detail=False)] if files.exists(root) else []
-    return sorted((int(m[1]), int(m[2]), int(m[3])) for name in names if (m := _NAME.fullmatch(name)))
-
-
-def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[int, int, int]]:
+def _choose_parts(found: list[PartKey], slot: Slot) -> list[PartKey]:
     """Select the per-rank state files that this rank loads, possibly after a change of world size.
 
     These are the files of the saved ranks whose state this rank takes over. Rank 0's file is the fallback.
     """
     for group in (slot.group,) if slot.is_distinct else (slot.group, 0):
-        parts = [key for key in found if key[0] == group]
-        own = [key for key in parts if key[1] % slot.ranks == slot.rank or key[1] == slot.rank % key[2]]
-        if chosen := own or [key for key in parts if key[1] == 0]:
+        parts = [key for key in found if key.group == group]
+        own = [key for key in parts if key.rank % slot.ranks == slot.rank or key.rank == slot.rank % key.ranks]
+        if chosen := own or [key for key in parts if key.rank == 0]:
             return chosen
     return []
 
@@ -135,15 +107,17 @@ def _list_needed_twins(handle: Attachment, part: State) -> range:
     return range(0 if is_sliced_alike else twins)
 
 
-def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
-    files, root = fsspec.core.url_to_fs(folder)
-    slot, parts = handle.slot, {}
-    found = _list_parts(files, root)
+def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[State, _Report]:
+    files, root = open_folder(folder)
+    found, parts = list_parts(files, root), {}
     chosen, steps = _choose_parts(found, slot), {}
     unread = list(chosen)
     while unread:
         key = unread.pop(0)
-        path = f"{root}/{_name_part(*key)}"
+        path = f"{root}/{key.name}"
+        if isinstance(folder, Path) and _is_outdated(Path(path)):
+            problem = f"{path} is older than the files beside its folder, because a save was interrupted"
+            return {}, _Report(slot.group, {}, f"{problem}; resume from an earlier checkpoint")
         try:
             with files.open(path, "rb") as file:
                 parts[path] = load_restricted(file, lambda: handle.state_dict(gather=False))
@@ -152,17 +126,26 @@ def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
             return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
         steps[path] = read_step(parts[path].get("replicas", parts[path]))
         if key == chosen[0]:
-            others = [group for group in _list_needed_twins(handle, parts[path]) if group != key[0]]
+            others = [group for group in _list_needed_twins(handle, parts[path]) if group != key.group]
             unread += [
                 x for group in others for x in _choose_parts(found, slot._replace(group=group, is_distinct=True))
             ]
         elif key not in chosen:
             parts[path] = {"pipeline": parts[path].get("pipeline", {})}
-    needed = [(group, rank, ranks) for group, _, ranks in chosen[:1] for rank in range(slot.rank, ranks, slot.ranks)]
-    missing = [f"{root}/{_name_part(*key)}" for key in needed if key not in chosen and key[2] > slot.ranks]
+    needed = [key._replace(rank=rank) for key in chosen[:1] for rank in range(slot.rank, key.ranks, slot.ranks)]
+    missing = [f"{root}/{key.name}" for key in needed if key not in chosen and key.ranks > slot.ranks]
     has_others = any(rank for _, rank, _ in chosen)
     report = _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"), next(iter(missing), ""), has_others)
     return merge_parts(parts.values()), report
+
+
+def _is_outdated(part: Path) -> bool:
+    """Return whether a save began to overwrite the checkpoint, and ended before its draft replaced `part`."""
+    draft = part.with_name(f"{part.name}.tmp")
+    if not draft.exists():
+        return False
+    times = [path.stat().st_mtime_ns for path in part.parent.parent.iterdir() if path.is_file()]
+    return max(times, default=0) >= draft.stat().st_mtime_ns
 
 
 def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
@@ -172,7 +155,7 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
     may_differ = handle.pipeline.works_on == "parameters" and _are_replicas_whole(reports)
     for rank, report in enumerate(reports):
         if not report.steps:
-            missing = _name_part(report.group, 0, handle.slot.ranks)
+            missing = PartKey(report.group, 0, handle.slot.ranks).name
             raise PipelineError(
                 f"rank {rank} finds no state file of {handle!r} in {folder}, but other ranks do; copy that rank's file "
                 f"or {missing} there, or delete the folder on all machines for a fresh state"
@@ -202,7 +185,7 @@ def _are_replicas_whole(reports: list[_Report]) -> bool:
     return len(dict(steps)) == len(steps) and all(step is not None for _, step in steps)
 
 
-def _load_distributed(handle: Attachment, folder: str | Path) -> None:
+def _load_distributed(handle: Attachment, folder: str | Path, load_state: Callable[[State], None]) -> None:
     from torch.distributed.checkpoint.api import CheckpointException  # slow to import
     from torch.distributed.checkpoint.state_dict_loader import load
 
@@ -219,4 +202,4 @@ def _load_distributed(handle: Attachment, folder: str | Path) -> None:
                 f"cannot load {folder} into {handle!r} ({cause}); resume with the pipeline that saved it, on a shared "
                 "file system, or delete the folder for a fresh state"
             ) from error
-    handle.load_state_dict(state["sync"])
+    load_state(state["sync"])

@@ -1,28 +1,28 @@
-"""Saves Hugging Face Trainer checkpoints so that training resumes only from those that all ranks completed."""
+"""Finds the Hugging Face Trainer's checkpoints that all ranks have completed.
+
+During a save, each rank that writes keeps a *marker* beside the checkpoint's folder. A marker can outlive its save, as
+in a mirror that deletes nothing, so it only says which files to look at.
+"""
 
 from __future__ import annotations
 
-import functools
+import json
+import logging
 import os
 import re
-import shutil
-from collections.abc import Callable
-from contextlib import ExitStack
+import zipfile
 from pathlib import Path
-from typing import Any
 
-import torch.distributed as dist
+from ptcollect.integrations.parts import gather_objects
 
-from ptcollect.adapters.attachment import Attachment
-from ptcollect.foundation.torch_internals.methods import wrap_method
-from ptcollect.integrations.parts import SUBFOLDER, save_part
+_STATE_FILE = "trainer_state.json"
 
 
 def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     """Return the newest checkpoint of a Trainer that is complete on the disks of all ranks; call it on all of them.
 
-    Unlike transformers' ``get_last_checkpoint``, it skips a save that was interrupted. With a `SyncCallback`,
-    ``trainer.train(resume_from_checkpoint=True)`` uses it.
+    Unlike transformers' ``get_last_checkpoint``, it skips a save that was interrupted, and logs that. With a
+    `SyncCallback`, ``trainer.train(resume_from_checkpoint=True)`` uses it.
 
     Args:
         output_dir: the ``output_dir`` of the ``TrainingArguments``; it need not exist.
@@ -30,80 +30,76 @@ def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     Returns:
         The checkpoint's folder, or None if no complete checkpoint exists.
     """
+    gather_objects(None)  # another rank may still be saving
     folders = [each for each in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", each.name)]
-    steps = [{int(folder.name.partition("-")[2]) for folder in folders if _is_complete(folder)}]
-    if dist.is_initialized():
-        steps *= dist.get_world_size()
-        dist.all_gather_object(steps, steps[0])
-    common = set.intersection(*steps)
-    return str(Path(output_dir, f"checkpoint-{max(common)}")) if common else None
+    flaws = {int(folder.name.partition("-")[2]): _find_flaw(folder) for folder in folders}
+    common = set.intersection(*gather_objects({step for step, flaw in flaws.items() if not flaw}))
+    newest = max(common, default=-1)
+    for step in sorted(step for step in flaws if step > newest):
+        reason = flaws[step] or "it is not complete on the disk of another rank"
+        logging.getLogger("ptcollect").warning("skipping %s: %s", Path(output_dir, f"checkpoint-{step}"), reason)
+    return str(Path(output_dir, f"checkpoint-{newest}")) if common else None
 
 
-def save_checkpoint(
-    handle: Attachment, trainer: Any, folder: Path, save: Callable[[], None], *, is_joint: bool
-) -> None:
-    """Write this rank's ptcollect state into `folder`, and then call `save`, the Trainer's checkpoint method.
-
-    `is_joint` means that all ranks are known to be saving. In that case no rank uploads the folder or deletes an older
-    checkpoint until all ranks have finished writing.
-    """
-    # The Trainer uploads nothing that begins with an underscore.
-    marker = folder.with_name(f"_{folder.name}.incomplete-{trainer.args.process_index}")
+def place_marker(folder: Path, rank: int) -> None:
+    """Record that `rank` begins to save into `folder`."""
+    marker = _name_marker(folder, rank)
     marker.parent.mkdir(parents=True, exist_ok=True)
-    marker.touch()
-    if trainer.args.save_only_model:
-        shutil.rmtree(folder / SUBFOLDER, ignore_errors=True)  # an earlier run's parts would replace these weights
-    else:
-        save_part(handle, folder / SUBFOLDER)
-
-    @functools.cache
-    def complete() -> None:
-        wait = trainer.accelerator.wait_for_everyone if is_joint else lambda: None
-        wait()
-        for each in _list_markers(folder) if is_joint else [marker]:  # also those of ranks that no longer exist
-            each.unlink(missing_ok=True)
-        wait()
-
-    def write_last_file(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        method(*args, **kwargs)
-        complete()
-
-    with ExitStack() as undo:
-        undo.callback(wrap_method(trainer.state, "save_to_json", write_last_file))
-        save()
-    complete()  # on the ranks that do not write that file
+    # The time of an earlier marker says which files that save has damaged.
+    if not (marker.exists() and _was_interrupted(folder, marker)):
+        marker.touch()
 
 
-def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
-    """Call the Trainer's preemption `save`, ignoring the error if another rank removed the sentinel file first.
-
-    On a shared disk all ranks use one such file. Removing it is the method's last action, so the checkpoint is whole.
-    """
-    try:
-        save()
-    except FileNotFoundError as error:
-        path = Path(str(error.filename))
-        if path.name != "checkpoint-is-incomplete.txt" or not path.parent.is_dir():
-            raise
+def remove_markers(folder: Path, rank: int, ranks: int) -> None:
+    """Remove the marker of `rank`, and those that a larger world than `ranks` has left."""
+    for marker in _list_markers(folder):
+        if _read_rank(marker) == rank or _read_rank(marker) >= ranks:
+            marker.unlink(missing_ok=True)
 
 
-def save_weights_on_each_node(trainer: Any) -> None:
-    """Make ``save_on_each_node`` apply to the weights, also after training; transformers 5.27 writes them on rank 0."""
-
-    def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        with ExitStack() as undo:
-            for module in trainer.model.modules():  # it may be inside a PEFT model
-                if hasattr(module, "should_save_on_this_rank"):
-                    undo.callback(wrap_method(module, "should_save_on_this_rank", lambda _, is_main: is_main))
-            method(*args, **kwargs)
-
-    if trainer.args.save_on_each_node and "_save" not in vars(trainer):
-        wrap_method(trainer, "_save", save)
+def _name_marker(folder: Path, rank: int | str) -> Path:
+    return folder.with_name(f"_{folder.name}.incomplete-{rank}")  # the Trainer uploads nothing with this prefix
 
 
 def _list_markers(folder: Path) -> list[Path]:
-    return list(folder.parent.glob(f"_{folder.name}.incomplete-*"))
+    markers = folder.parent.glob(_name_marker(folder, "*").name)
+    return sorted(marker for marker in markers if marker.name.rpartition("-")[2].isdigit())
 
 
-def _is_complete(folder: Path) -> bool:
-    return (folder / "trainer_state.json").exists() and not _list_markers(folder)
+def _read_rank(marker: Path) -> int:
+    return int(marker.name.rpartition("-")[2])
+
+
+def _find_flaw(folder: Path) -> str:
+    """Return why the checkpoint in `folder` is not complete on this disk; empty if it is."""
+    if not (folder / _STATE_FILE).exists():
+        return f"it has no {_STATE_FILE}"
+    for marker in _list_markers(folder):
+        if _was_interrupted(folder, marker):
+            return f"its save was interrupted. If you know that it is whole, delete {marker}"
+    return ""
+
+
+def _was_interrupted(folder: Path, marker: Path) -> bool:
+    """Return whether the rank of `marker` has left `folder` without its last files, or mixed with an older save."""
+    last_files, rank = [folder / _STATE_FILE], _read_rank(marker)
+    # Rank 0 writes the state file after its random state, and ``save_only_model`` writes no random state.
+    if rank > 0 and any(folder.glob("rng_state*")):
+        last_files.append(folder / f"rng_state_{rank}.pth")
+    try:
+        start = marker.stat().st_mtime_ns
+        has_begun = any(path.stat().st_mtime_ns >= start for path in folder.rglob("*") if path.is_file())
+        has_ended = all(path.stat().st_mtime_ns >= start for path in last_files)
+    except FileNotFoundError:
+        return True
+    return not all(map(_is_whole, last_files)) or (has_begun and not has_ended)
+
+
+def _is_whole(file: Path) -> bool:
+    if file.name != _STATE_FILE:
+        return zipfile.is_zipfile(file)  # torch.save writes the index of its archive last
+    try:
+        json.loads(file.read_bytes())
+    except ValueError:
+        return False
+    return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,13 +22,9 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
-from ptcollect.integrations.parts import resume
-from ptcollect.integrations.trainer_checkpoints import (
-    find_checkpoint,
-    save_checkpoint,
-    save_weights_on_each_node,
-    tolerate_shared_sentinel,
-)
+from ptcollect.integrations.resuming import has_state, resume
+from ptcollect.integrations.trainer_checkpoints import find_checkpoint
+from ptcollect.integrations.trainer_saves import TrainerSave, save_weights_on_each_node, tolerate_shared_sentinel
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
@@ -44,7 +41,9 @@ class SyncCallback(TrainerCallback):
     When training ends, all ranks have the same model. With a parameter pipeline it turns off
     ``average_tokens_across_devices``, whose collective would make local steps wait.
 
-    A preemption during backward saves when that step has ended. A checkpoint that was written without the callback
+    ``enable_jit_checkpoint`` saves when the running step has ended. Any other save within a step is written at once;
+    if the pipeline has state, it is repeated when the step has ended, because only that one resumes exactly.
+    A checkpoint that was written without the callback
     starts a fresh state, if it lies in a folder that the callback has not used.
 
     Args:
@@ -65,7 +64,7 @@ class SyncCallback(TrainerCallback):
         self._joint_save: int | None = None
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
         self._postponed: list[Callable[[], None]] | None = None
-        """The saves that were requested between backward and the end of the step; None at other times."""
+        """The saves to run at the end of the step; None except between backward and that end."""
         if self.pipeline is not None:
             _resume_from_complete_checkpoints()
 
@@ -105,6 +104,9 @@ class SyncCallback(TrainerCallback):
             handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
             around = functools.partial(_warn_of_changed_weights, handle, trainer)
             handle.on_remove(wrap_method(trainer.callback_handler, "on_evaluate", around))
+        if args.load_best_model_at_end and handle._sends_in_finish:
+            around = functools.partial(_finish_if_stopping, handle, trainer)
+            handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
         if runs_on_weights(self.pipeline) and getattr(args, "average_tokens_across_devices", False):
             args.average_tokens_across_devices = False
             handle.on_remove(functools.partial(setattr, args, "average_tokens_across_devices", True))
@@ -133,25 +135,40 @@ class SyncCallback(TrainerCallback):
     on_epoch_end = on_step_end
 
     def _save_on_preemption(self, method: Callable[[], None]) -> None:
-        if self._postponed is None:
+        if self._postponed is None or _find_train_call() is None:  # after an exception, the step never ends
             tolerate_shared_sentinel(method)
         else:  # the Trainer would create the folder of the previous step
             self._postponed.append(functools.partial(tolerate_shared_sentinel, method))
 
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        if self._postponed is not None:  # the residuals are already a step ahead of the weights
+        if self._postponed is not None and has_state(handle.pipeline):  # the state is a step ahead of the weights
             self._postponed.append(functools.partial(self._save, handle, trainer, method, *args, **kwargs))
-            return
         step = trainer.state.global_step
         trial = args[1] if len(args) > 1 else kwargs.get("trial")
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
-        is_joint, self._joint_save = self._joint_save == step, None
-        save_checkpoint(handle, trainer, folder, functools.partial(method, *args, **kwargs), is_joint=is_joint)
+        is_training = _find_train_call() is not None  # an exception leaves the ranks at different places
+        is_scheduled, self._joint_save = is_training and self._joint_save == step, None
+        is_requested = is_training and trainer.control.should_save
+        save = TrainerSave(handle, trainer, folder, is_scheduled=is_scheduled, is_requested=is_requested)
+        save.run(functools.partial(method, *args, **kwargs))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self.handle is not None:
-            self.handle.finish()
-            self.handle.remove()
+        if self.handle is None:
+            return
+        if args.load_best_model_at_end:  # without a shared disk, only the first node has loaded it
+            self.handle._broadcast_model()
+        self.handle.finish()
+        self.handle.remove()
+
+
+def _finish_if_stopping(
+    handle: Attachment, trainer: Any, evaluate_and_save: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Finish before the Trainer loads the best model, also if the evaluation has stopped the training."""
+    result = evaluate_and_save(*args, **kwargs)
+    if trainer.control.should_training_stop:
+        handle.finish()
+    return result
 
 
 def _warn_of_changed_weights(
@@ -187,7 +204,10 @@ def _resume_from_complete_checkpoints() -> None:
 
     @functools.wraps(get_last_checkpoint)
     def choose_checkpoint(folder: str) -> Any:
-        callbacks = call[0].callback_handler.callbacks if (call := _find_train_call()) else ()
+        caller = sys._getframe(1)
+        # Callbacks and subclasses call it too, some of them on one rank alone.
+        is_train = caller.f_globals is vars(transformers.trainer) and caller.f_code.co_name == "train"
+        callbacks = caller.f_locals["self"].callback_handler.callbacks if is_train else ()
         is_ours = any(isinstance(each, SyncCallback) and each.pipeline is not None for each in callbacks)
         return find_checkpoint(folder) if is_ours else get_last_checkpoint(folder)
 

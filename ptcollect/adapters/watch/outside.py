@@ -47,7 +47,8 @@ class OutsideParameters(StepListener):
             self._group_counts[optimizer] = len(optimizer.param_groups)
             known, hook = collect_parameter_ids(self._model), partial(_report_gradient, weakref.ref(self))
             for param in list_parameters(optimizer):
-                if id(param) not in known and id(param) not in self._hooks:
+                is_new = id(param) not in known and id(param) not in self._hooks
+                if is_new and _accepts_hooks(param):
                     self._hooks[id(param)] = on_gradient(param, hook)
 
     def follows(self, optimizer: Any) -> bool:
@@ -63,7 +64,7 @@ class OutsideParameters(StepListener):
         trained.difference_update(get_compared_parameters(self._group))  # by sync_grads
         for i, group in enumerate(optimizer.param_groups):
             for j, param in enumerate(group["params"]):
-                if id(param) in trained and not is_ignored_by_ddp(param) and not _is_synchronized(param):
+                if id(param) in trained and not is_ignored_by_ddp(param) and not is_synchronized(param):
                     name = group["param_names"][j] if "param_names" in group else f"param_groups[{i}]['params'][{j}]"
                     self._guard.warn(
                         "outside",
@@ -76,7 +77,13 @@ class OutsideParameters(StepListener):
         self._trained = [param for param in self._trained if id(param) not in optimizer_ids]
 
 
-def _is_synchronized(param: Tensor) -> bool:
+def _accepts_hooks(param: Any) -> bool:
+    """Return whether autograd accumulates into `param`. torchrec's optimizers also list ShardedTensors and views."""
+    return not hasattr(type(param), "local_shards") and bool(param.is_leaf)
+
+
+def is_synchronized(param: Tensor) -> bool:
+    """Return whether an attachment or a wrapper synchronizes `param`."""
     layout = ModelLayout({"": param})
     return bool(layout.claims or layout.wrappers)
 

@@ -124,7 +124,7 @@ def check_keys(state: State, expected: list[str], pipeline: str) -> None:
             "expected a per-rank state, got a consolidated checkpoint; pass it to update() and use the state that "
             "update() returns"
         )
-    switch = "" if expected else ". To switch pipelines, skip this state or remove the checkpoint's folder 'ptcollect'"
+    switch = "" if expected else ". To switch pipelines, skip this state"
     raise PipelineError(
         f"the state does not belong to {pipeline}: expected the keys {expected}, got {list(state)}; create it with "
         f"pipeline.init(params) or load the one saved with this pipeline{switch}"

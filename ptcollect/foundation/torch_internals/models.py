@@ -150,7 +150,8 @@ def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
     if not hasattr(ddp, "reducer"):  # all parameters have a delayed all-reduce
         return
     managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
-    changed = [param for param in ddp.module.parameters() if param.requires_grad != (id(param) in managed)]
+    leaves = [param for param in ddp.module.parameters() if param.is_leaf]  # torchrec's tables are views
+    changed = [param for param in leaves if param.requires_grad != (id(param) in managed)]
     # In a copy of an attached DDP module, the hook is None.
     hooks = [(hook, state) for hook, state in ddp._comm_hooks if hook is not None and hook is not without]
     with torch.inference_mode(False), ExitStack() as restore:

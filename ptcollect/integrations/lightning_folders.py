@@ -1,0 +1,83 @@
+"""Keeps the folder ``<checkpoint>.ptcollect``, which holds the ranks' parts, in step with Lightning's checkpoint file.
+
+Each save has a subfolder for its step. The older ones are removed once the file has been replaced.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.integrations.part_files import open_folder, save_part
+
+
+def name_folder(checkpoint: Any) -> str:
+    """Return the folder that belongs to the file `checkpoint`."""
+    return f"{checkpoint}.ptcollect"
+
+
+def save_with_folder(handle: Attachment, trainer: Any, filepath: Any, save_file: Callable[[], None]) -> None:
+    """Write this rank's part, and then call `save_file`, which writes the checkpoint at `filepath` on rank 0."""
+    strategy, current = trainer.strategy, f"step-{trainer.global_step}"
+    folder = _choose_folder(trainer, filepath, current)
+    save_part(handle, f"{folder}/{current}")
+    strategy.barrier()
+    save_file()
+    strategy.barrier()
+    files, root = open_folder(folder)
+    older = [name for name in _list_names(files, root) if name != current] if trainer.local_rank == 0 else []
+    plugin = strategy.checkpoint_io
+    if not any(kind.__name__ == "AsyncCheckpointIO" for kind in type(plugin).__mro__):
+        _remove_entries(files, root, older)
+        return
+
+    def remove_if_replaced() -> None:
+        if plugin._error is None:
+            _remove_entries(files, root, older)
+
+    if trainer.is_global_zero and getattr(plugin, "_executor", None) is not None:
+        plugin._executor.submit(remove_if_replaced)  # its only thread runs this after the write
+    # The other nodes cannot see that write, so they remove only what rank 0 has removed.
+    needed = strategy.broadcast(older)
+    _remove_entries(files, root, [name for name in older if name not in needed])
+
+
+def remove_with_folder(trainer: Any, remove_file: Callable[[Any], None], filepath: Any) -> None:
+    """Remove the checkpoint at `filepath`, and then its folder."""
+    remove_file(filepath)
+    if trainer.local_rank == 0:
+        _remove_path(*open_folder(name_folder(filepath)))
+
+
+def _choose_folder(trainer: Any, filepath: Any, current: str) -> str:
+    """Return the folder beside rank 0's file. On another disk, prefer a directory that this rank has prepared.
+
+    Ray Train gives each rank its own directory, and merges them into one checkpoint.
+    """
+    if trainer.is_global_zero:
+        files, root = open_folder(name_folder(filepath))
+        files.makedirs(f"{root}/{current}", exist_ok=True)
+    first = trainer.strategy.broadcast(filepath)
+    files, root = open_folder(name_folder(first))
+    own_directory = Path(os.fspath(filepath)).parent
+    if own_directory.is_dir() and not files.exists(f"{root}/{current}"):
+        return name_folder(own_directory / Path(first).name)
+    return name_folder(first)
+
+
+def _list_names(files: Any, root: str) -> list[str]:
+    return [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
+
+
+def _remove_entries(files: Any, root: str, names: list[str]) -> None:
+    for name in names:
+        _remove_path(files, f"{root}/{name}")
+
+
+def _remove_path(files: Any, path: str) -> None:
+    with suppress(OSError):  # on a shared disk, the first ranks of all nodes try
+        files.rm(path, recursive=True)

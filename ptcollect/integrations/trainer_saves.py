@@ -1,0 +1,149 @@
+"""Follows one call of the Hugging Face Trainer's ``_save_checkpoint``, and adds the handle's state to it.
+
+A subclass may communicate around that method, or choose another folder. So ptcollect acts within the Trainer's own
+method, in two of its steps:
+
+1. ``_save_rng_state``, which every rank calls after the weights and the optimizer are written. The rank adds its part,
+   and the ranks wait for each other.
+2. ``save_to_json``, which completes the checkpoint on the ranks that write weights. The Trainer then uploads it, and
+   deletes older ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from transformers import Trainer
+
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.integrations.part_files import SUBFOLDER, commit_draft, remove_parts, save_part, write_draft
+from ptcollect.integrations.resuming import has_state
+from ptcollect.integrations.trainer_checkpoints import place_marker, remove_markers
+
+
+class TrainerSave:
+    """One save on this rank.
+
+    Args:
+        handle: the attached pipeline.
+        trainer: the Trainer that saves.
+        folder: where the Trainer's own method would save.
+        is_scheduled: whether the Trainer's schedule has made all ranks save.
+        is_requested: whether the training loop saves because ``control.should_save`` is set on this rank.
+    """
+
+    def __init__(
+        self, handle: Attachment, trainer: Any, folder: Path, *, is_scheduled: bool, is_requested: bool
+    ) -> None:
+        self._handle, self._trainer, self._folder, self._args = handle, trainer, folder, trainer.args
+        self._is_joint, self._is_requested = is_scheduled, is_requested
+        self._has_part = has_state(handle.pipeline) and not self._args.save_only_model
+        self._draft: str | None = None
+        self._filled_folders: set[Path] = set()
+        self._barriers = 0
+
+    def run(self, save: Callable[[], None]) -> None:
+        """Call `save`, the Trainer's method with its arguments."""
+        args, trainer = self._args, self._trainer
+        if args.save_only_model and not args.should_save:  # this rank writes nothing, and may have no disk
+            save()
+            return
+        place_marker(self._folder, args.process_index)
+        if self._has_part:  # now, because a subclass may swap other weights in
+            self._draft = write_draft(self._handle, self._folder.parent, f"_{SUBFOLDER}-")
+        with ExitStack() as undo:
+            undo.callback(wrap_method(trainer, "store_flos", self._note_collective))
+            undo.callback(wrap_method(trainer, "_save_rng_state", self._save_rank_files))
+            undo.callback(wrap_method(trainer.state, "save_to_json", self._save_last_file))
+            save()
+        # A subclass may have left out either step, or caught an error.
+        if not self._filled_folders:
+            self._add_part(self._folder)
+        self._remove_markers()
+        self._wait(self._count_barriers())
+
+    def _note_collective(self, store_flos: Any) -> None:
+        store_flos()
+        if self._is_requested and getattr(store_flos, "__func__", None) is Trainer.store_flos:
+            self._is_joint = True  # it has gathered from all ranks, so all of them are saving
+
+    def _save_rank_files(self, save_rng_state: Callable[..., None], output_dir: str, *args: Any, **kwargs: Any) -> None:
+        self._add_part(Path(output_dir))
+        save_rng_state(output_dir, *args, **kwargs)
+        if self._args.should_save:
+            self._wait(min(self._count_barriers(), 1))
+        else:
+            self._remove_markers()
+            self._wait(self._count_barriers())
+
+    def _save_last_file(self, save_to_json: Callable[[str], None], json_path: str) -> None:
+        folder = Path(json_path).parent
+        is_checkpoint = self._args.should_save and folder.name.endswith(self._folder.name)
+        if is_checkpoint and not self._has_part:
+            remove_parts(folder / SUBFOLDER)  # the weights that they belong to have just been replaced
+        elif is_checkpoint and not self._filled_folders:
+            self._add_part(folder)
+        save_to_json(json_path)
+        if is_checkpoint:
+            self._remove_markers()
+        if is_checkpoint and self._barriers:  # without a first barrier, the other ranks are not waiting here
+            self._wait(self._count_barriers())
+
+    def _add_part(self, folder: Path) -> None:
+        if not self._has_part or folder in self._filled_folders:
+            return
+        self._filled_folders.add(folder)
+        draft, self._draft = self._draft, None
+        if draft is None:  # a subclass saves to a second folder
+            save_part(self._handle, folder / SUBFOLDER)
+        else:
+            commit_draft(draft, self._handle.slot, folder / SUBFOLDER)
+
+    def _remove_markers(self) -> None:
+        remove_markers(self._folder, self._args.process_index, self._args.world_size)
+
+    def _count_barriers(self) -> int:
+        """Return how often all ranks wait in this save."""
+        deletes_older = bool(self._args.save_total_limit)
+        if not self._is_joint or self._args.save_only_model:
+            return 0
+        if deletes_older and self._args.save_on_each_node:
+            return 2  # every node must also have its last file before any deletes
+        return int(deletes_older or self._has_part)
+
+    def _wait(self, barriers: int) -> None:
+        """Wait until this save has passed so many `barriers`."""
+        while self._barriers < barriers:
+            self._barriers += 1
+            self._trainer.accelerator.wait_for_everyone()
+
+
+def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
+    """Call the Trainer's preemption `save`, ignoring the error if another rank removed the sentinel file first.
+
+    On a shared disk all ranks use one such file. Removing it is the method's last action, so the checkpoint is whole.
+    """
+    try:
+        save()
+    except FileNotFoundError as error:
+        path = Path(str(error.filename))
+        if path.name != "checkpoint-is-incomplete.txt" or not path.parent.is_dir():
+            raise
+
+
+def save_weights_on_each_node(trainer: Any) -> None:
+    """Make ``save_on_each_node`` apply to the weights, also after training; transformers 5.27 writes them on rank 0."""
+
+    def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with ExitStack() as undo:
+            for module in trainer.model.modules():  # it may be inside a PEFT model
+                if hasattr(module, "should_save_on_this_rank"):
+                    undo.callback(wrap_method(module, "should_save_on_this_rank", lambda _, is_main: is_main))
+            method(*args, **kwargs)
+
+    if trainer.args.save_on_each_node and "_save" not in vars(trainer):
+        wrap_method(trainer, "_save", save)
