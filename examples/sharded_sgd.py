@@ -3,6 +3,9 @@
 Each rank gets its rows of the mean gradient, updates its float32 copy of those rows, `master`, and sends only their
 difference from the weights. "Sharded optimizers" in docs/meshes.md says why. sharded_optimizer.py is a whole optimizer.
 
+The stages that clip and skip, at the end of this file, copy the gradients and wait for the device. sharded_optimizer.py
+instead all-reduces the squared norms of the shards, and reads that one number.
+
     torchrun --standalone --nproc-per-node 2 examples/sharded_sgd.py
 """
 

@@ -3,6 +3,9 @@
 ``python -m benchmarks predicted_steps`` compares the predictions with a simulation of the real code's streams, and
 ``published_steps`` compares them with published step times of stock torch. The predictions for pipelines have not been
 validated on a GPU.
+
+A transfer that backward hides costs nothing here. That is optimistic: in a published profile of A10Gs, hiding 124 ms
+slowed the computation by 65 ms. benchmarks/results/planning.md links the source.
 """
 
 from __future__ import annotations
