@@ -3,6 +3,11 @@
 This covers the entries listed in ``attach(optimizer_state=...)``, and copies of the weights, such as master weights. An
 optimizer that computes the weights from a copy would undo every average, so the copy is shifted by as much as its
 parameter. All other state is left alone.
+
+A copy has its parameter's shape. Its key is in `ITERATES` or contains ``master``, or else it equals the weights up to
+their rounding, and has a wider dtype or is named in ``optimizer_state=``.
+
+`Attachment.finish` averages all named entries, whatever their periods.
 """
 
 from __future__ import annotations
