@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any
@@ -20,7 +20,8 @@ from torch.distributed.distributed_c10d import Store
 
 from ptcollect.interpreters.runtime.interfaces import find_address, list_addresses, match_interface
 from ptcollect.interpreters.runtime.process_groups import Members
-from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback
+from ptcollect.interpreters.runtime.rendezvous import Rendezvous
+from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback, read_ip_version
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
@@ -65,6 +66,46 @@ def _leads_to(source: str, address: str) -> bool:
     with suppress(OSError):  # no route
         return address != source and find_route(address).source == source
     return False
+
+
+def agree_on_ip_version(address: Mapping[str, str], store: Store, rendezvous: Rendezvous) -> Mapping[str, str]:
+    """Return `address` from `choose_address`, or one of the other IP version if the other ranks need that.
+
+    gloo cannot connect ranks that listen on different versions. All ranks of the group must call this.
+    """
+    offers = {read_ip_version(resolve_address(address)): address}
+    if "hostname" in address:  # otherwise the user or torch has chosen it
+        for source in _list_sources(rendezvous.rank, len(rendezvous.names), store):
+            offers.setdefault(read_ip_version(source), {"hostname": source})
+    if len(offers) == 1:  # this rank has no choice, so it need not wait
+        rendezvous.publish("ip versions", list(offers))
+        return address
+    version = choose_ip_version(rendezvous.gather("ip versions", list(offers)))
+    return address if version is None else offers[version]
+
+
+def choose_ip_version(offers: Sequence[Sequence[int]]) -> int | None:
+    """Return the IP version for ranks that each list their versions, the preferred one first; None if they share none.
+
+    If the preferences differ, IPv4 wins, because a firewall may pass IPv6 only to the store.
+    """
+    preferences = {versions[0] for versions in offers}
+    shared = {4, 6}.intersection(*offers)
+    return min(preferences if len(preferences) == 1 else shared, default=None)
+
+
+def _list_sources(rank: int, size: int, store: Store) -> list[str]:
+    """Return the addresses from which this host reaches the store, or on the store's host, another member."""
+    own = HostRoute(*json.loads(store.get(f"route/{rank}"))[0])
+    sources = [own.source, own.other_source]
+    remote_routes = (route for route, _ in _read_remote_members(size, store) if route.source != route.destination)
+    is_stores_host = own.may_be_private or own.source == own.destination
+    if is_stores_host and (remote := next(remote_routes, None)):
+        sources = []
+        for target in filter(None, (remote.source, remote.other_source)):
+            with suppress(OSError):  # no route
+                sources.append(find_route(target).source)
+    return [source for source in sources if source and not is_loopback(source)]
 
 
 def resolve_address(address: Mapping[str, str]) -> str:

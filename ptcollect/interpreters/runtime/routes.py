@@ -17,6 +17,8 @@ class HostRoute(NamedTuple):
     destination: str
     may_be_private: bool
     """Whether it ends on this host, at an address that other hosts may be unable to reach."""
+    other_source: str = ""
+    """The source of the first route to the same name by the other IP version, if there is one."""
 
 
 def find_route(host: str, port: int | None = None) -> HostRoute:
@@ -27,25 +29,32 @@ def find_route(host: str, port: int | None = None) -> HostRoute:
     """
     found = socket.getaddrinfo(host, port or 80, type=socket.SOCK_DGRAM)
     places = sorted({(family, place) for family, _, _, _, place in found})
-    routes = []
+    routes = {}
     for family, place in places:
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:  # nothing is sent
             probe.connect(place)
             source, destination = str(probe.getsockname()[0]), str(place[0])
             # systemd resolves a host's own name to all of its addresses, including that of Docker's bridge.
             is_one_of_own = len(places) > 1 and source == destination
-            routes.append(HostRoute(source, destination, is_one_of_own or is_loopback(source)))
-            if port and len(places) > 1 and _accepts_connection(family, place):
-                return routes[-1]
+            routes[family, place] = HostRoute(source, destination, is_one_of_own or is_loopback(source))
     if not routes:
         raise OSError(f"this host has no route to {host} ({', '.join(str(place[0]) for _, place in places)})")
-    return routes[0]
+    must_probe = port and len(places) > 1
+    open_routes = (route for end, route in routes.items() if must_probe and _accepts_connection(*end))
+    best = next(open_routes, next(iter(routes.values())))
+    others = (each.source for each in routes.values() if read_ip_version(each.source) != read_ip_version(best.source))
+    return best._replace(other_source=next(others, ""))
 
 
 def _accepts_connection(family: socket.AddressFamily, place: Any) -> bool:
     with socket.socket(family) as probe:
         probe.settimeout(_PROBE_SECONDS)
         return probe.connect_ex(place) == 0
+
+
+def read_ip_version(address: str) -> int:
+    """Return 4 or 6."""
+    return 6 if ":" in address else 4
 
 
 def is_loopback(address: str) -> bool:

@@ -5,6 +5,7 @@ import io
 import logging
 import queue
 import shutil
+import socket
 import subprocess
 import threading
 import time
@@ -19,7 +20,7 @@ import typer
 
 import ptcollect as pc
 from ptcollect.commands.doctor import doctor
-from ptcollect.interpreters.runtime import connecting
+from ptcollect.interpreters.runtime import connecting, routes
 from ptcollect.interpreters.runtime.transports import choice
 from tests.support.hosts import Hosts
 from tests.support.platforms import needs_namespaces, needs_torch
@@ -101,6 +102,52 @@ def test_hosts_with_a_file_store_listen_where_their_names_resolve(hosts, tmp_pat
 def test_hosts_with_only_ipv6_connect():
     with contextlib.closing(Hosts({"eth0": "fd00::1{}/64"})) as hosts:
         assert hosts.run(average, "node0", ("fd00::10 node0",) * 2) == [(5.5, {"fd00::10"}), (5.5, {"fd00::11"})]
+
+
+IPV6 = ["fd00::10", "fd00::11"]
+ONLY_IPV6, DEAD_IPV4 = "fd00::10 node0", "192.168.1.9 node0\nfd00::10 node0"
+DUAL, DEBIAN = f"{PLAIN}\n{ONLY_IPV6}", "127.0.1.1 node0"
+MIXED_RECORDS = {
+    "both versions": ((DUAL, DUAL), {}, ETHERNET),
+    "IPv4 only on the master": ((DUAL, ONLY_IPV6), {}, IPV6),
+    "nothing but IPv4 on the master": ((PLAIN, ONLY_IPV6), {}, IPV6),
+    "IPv6 only on the master": ((ONLY_IPV6, PLAIN), {}, ETHERNET),
+    "dead IPv4 on the worker": ((PLAIN, DEAD_IPV4), {}, ETHERNET),
+    "dead IPv4 on the master": ((DEAD_IPV4, PLAIN), {}, ETHERNET),
+    "dead IPv4 on all": ((DEAD_IPV4, DEAD_IPV4), {}, IPV6),
+    "dead IPv4 and Debian's 127.0.1.1": ((DEBIAN, DEAD_IPV4), {}, IPV6),
+    "dead IPv4 and a variable": ((PLAIN, DEAD_IPV4), {"NCCL_SOCKET_IFNAME": "eth0"}, ETHERNET),
+}
+
+
+@pytest.fixture(scope="module")
+def dual_hosts():
+    with contextlib.closing(Hosts({"eth0": "192.168.1.1{}/24"})) as built:
+        built.configure("ip address add fd00::1{}/64 dev eth0 nodad")
+        yield built
+
+
+def average_with_short_probes(rank):
+    routes._PROBE_SECONDS = 0.5  # a dead address never answers
+    return average(rank)
+
+
+@pytest.mark.parametrize("case", MIXED_RECORDS)
+def test_hosts_with_mixed_records_listen_on_one_ip_version(case, dual_hosts):
+    names, environment, expected = MIXED_RECORDS[case]
+    results = dual_hosts.run(average_with_short_probes, "node0", names, environment | {"PTCOLLECT_CONNECTIONS": "1"})
+    assert results == [(5.5, {address}) for address in expected]
+
+
+def average_with_a_late_answer(rank):
+    if rank == 1:
+        routes._accepts_connection = lambda family, place: family == socket.AF_INET6
+    return average(rank)
+
+
+def test_a_probe_that_times_out_on_one_host_leaves_all_on_ipv4(dual_hosts):
+    results = dual_hosts.run(average_with_a_late_answer, "node0", (DUAL, DUAL), {"PTCOLLECT_CONNECTIONS": "1"})
+    assert results == [(5.5, {address}) for address in ETHERNET]
 
 
 def collect_warnings(rank, is_lazy):
