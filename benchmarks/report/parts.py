@@ -20,6 +20,7 @@ from benchmarks.report.prediction import predict_steps
 from benchmarks.report.ranks import PartError, Ranks
 from benchmarks.report.results import Comparison, Results, format_rates, format_report, format_seconds, summarize_error
 from benchmarks.report.workload import Workload
+from ptcollect.commands.diagnostics.finding import ranks as format_ranks
 from ptcollect.kernels.dispatch import describe_kernels
 
 
@@ -93,8 +94,9 @@ class Report:
 
     def _run_on(self, ranks: Ranks, part: Callable[[torch.device], Any]) -> Any:
         answer = ranks.run(part, self.timeout)
-        for warning in answer.warnings:
-            if (note := f"Warning: {' '.join(warning.split())}") not in self.results.notes:
+        for warning in dict.fromkeys(text for _, text in answer.warnings):
+            senders = format_ranks(rank for rank, text in answer.warnings if text == warning)
+            if (note := f"Warning: {' '.join(warning.split())} ({senders})") not in self.results.notes:
                 self.results.notes.append(note)
         return answer.result
 

@@ -41,7 +41,8 @@ class Layout:
 
 class Answer(NamedTuple):
     result: Any = None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[tuple[int, str], ...] = ()
+    """Each warning's rank and text."""
     error: str = ""
 
 
@@ -55,7 +56,7 @@ class Ranks:
         self._cannot_start = False
 
     def run(self, part: Callable[[torch.device], Any], timeout: float) -> Answer:
-        """Call `part` with its device on every rank, and return the result and the warnings of rank 0.
+        """Call `part` with its device on every rank, and return the result of rank 0 and the warnings of all.
 
         Raises:
             PartError: a rank raised or exited, or did not finish within `timeout` seconds.
@@ -104,12 +105,14 @@ class Ranks:
             ready = wait(waiting, max(deadline - time.monotonic(), 0))
             answers |= {pipe: self._receive(pipe) for pipe in ready}
             errors = [f"Rank {pipes.index(pipe)}: {answers[pipe].error}" for pipe in ready if answers[pipe].error]
+            notes = tuple(each for pipe in pipes if pipe in answers for each in answers[pipe].warnings)
             if errors or not ready:
                 output = self._log.read_text("utf-8", "replace").splitlines()[-_LOG_LINES:]
                 self.close(patience=0)
                 errors = errors or [f"No result within {timeout:g} s. If it is only slow, raise --timeout."]
+                errors += [f"Rank {rank} had warned: {text}" for rank, text in notes]
                 raise PartError("\n".join([*errors, *(["The ranks' last output:", *output] if output else [])]))
-        return answers[pipes[0]]
+        return Answer(answers[pipes[0]].result, notes)
 
     def _receive(self, pipe: Connection) -> Answer:
         try:
@@ -123,6 +126,11 @@ def _serve_parts(layout: Layout, rank: int, port: int, log: Path, pipe: Connecti
     with log.open("a") as file:  # NCCL_DEBUG would bury the progress
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
+    caught: list[warnings.WarningMessage] = []
+
+    def list_warnings() -> tuple[tuple[int, str], ...]:
+        return tuple(dict.fromkeys((rank, str(each.message)) for each in caught))
+
     try:
         device = _connect(layout, rank, port)
         pipe.send(Answer())
@@ -134,10 +142,10 @@ def _serve_parts(layout: Layout, rank: int, port: int, log: Path, pipe: Connecti
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("default", RuntimeWarning)  # such as a Triton kernel that fails its check
                 result = part(device)
-            pipe.send(Answer(result, tuple(dict.fromkeys(str(each.message) for each in caught))))
+            pipe.send(Answer(result, list_warnings()))
     except Exception as error:
         summary = f"{type(error).__name__}: {error}".splitlines()[0]
-        pipe.send(Answer(error=f"{summary}\n{traceback.format_exc()}"))
+        pipe.send(Answer(warnings=list_warnings(), error=f"{summary}\n{traceback.format_exc()}"))
         pipe.poll(None)  # an exit would raise errors on the other ranks, which could arrive first
     else:
         dist.destroy_process_group()

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import time
+import warnings
 from dataclasses import replace
 from importlib import metadata
 from unittest import mock
@@ -19,6 +20,7 @@ from benchmarks.report import requirements
 from benchmarks.report.contenders import CONTENDERS, README_CHAIN
 from benchmarks.report.environment import run_device_tests
 from benchmarks.report.measurements import Check, Rates, Steps
+from benchmarks.report.parts import Report
 from benchmarks.report.prediction import predict_steps
 from benchmarks.report.ranks import Layout, PartError, Ranks
 from benchmarks.report.results import Comparison, Results, format_summary
@@ -106,6 +108,46 @@ def test_a_part_that_hangs_or_crashes_raises_and_the_next_gets_new_ranks(monkeyp
             ranks.run(hang, 0.1)
         with pytest.raises(PartError, match="Rank 0: exited with code 7"):
             ranks.run(crash, 100)
+
+
+def warn_on_ranks(device):
+    warnings.warn("from all", RuntimeWarning, stacklevel=1)
+    if dist.get_rank() == 1:
+        warnings.warn("from one", RuntimeWarning, stacklevel=1)
+
+
+def warn_and_raise(device):
+    if dist.get_rank() == 1:
+        warnings.warn("the cause", RuntimeWarning, stacklevel=1)
+        raise MemoryError("planted")
+
+
+def test_the_report_has_the_warnings_of_every_rank_also_from_a_part_that_fails(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
+    layout = Layout("cpu", 2)
+    results = Results(Workload("tiny", 32, "fp32", 2), {}, [Comparison(layout)])
+    with contextlib.closing(Ranks(layout, 100)) as ranks:
+        Report(results, tmp_path / "report.md", 100)._run_on(ranks, warn_on_ranks)
+        assert "- Warning: from all (ranks 0-1)\n- Warning: from one (rank 1)" in format_summary(results)
+        with pytest.raises(PartError, match="Rank 1 had warned: the cause"):
+            ranks.run(warn_and_raise, 100)
+
+
+def test_the_report_without_a_gpu_says_what_to_run(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["gpu_report"])
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    (message,) = capsys.readouterr().err.splitlines()
+    assert "make gpu-report PYTHON=" in message
+
+
+def test_the_device_tests_without_a_gpu_say_once_what_to_run():
+    environment = os.environ | {"GPU_TESTS_ON": "cuda", "CUDA_VISIBLE_DEVICES": "-1"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/test_kernel_check.py"]
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode
+    assert (result.stdout + result.stderr).count("python -m benchmarks gpu_report --tests") == 1
 
 
 def test_ranks_that_cannot_connect_are_not_started_again():
