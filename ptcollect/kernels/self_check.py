@@ -5,9 +5,11 @@ They are tested in Triton's interpreter only. One that fails or differs on real 
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from subprocess import CalledProcessError
 from typing import cast
 
 import torch
@@ -22,40 +24,120 @@ from ptcollect.kernels.row import Row
 Reference = Callable[[Hop, bool], Tensor | None]
 """Runs a hop eagerly, with or without encoding, and returns its packet."""
 
-verdicts: dict[tuple[torch.device, gpu.Variant | Format], bool] = {}
-"""The cached check results, keyed by device and by the variant of a hop or the format of a sum of packets."""
+Check = tuple[torch.device, gpu.Variant | Format | None]
+"""A device, with the variant of a hop, the format of a sum of packets, or None for the start of Triton itself."""
+
+_MAX_TRIES = 8
+_BACKOFF = 4  # tries are 1, 4, 16, ... uses apart, because a single step can use a kernel many times
+_COMPILER_FIX = "install a C compiler, Python.h, and a torch whose Triton supports this GPU"
+_CACHE_FIX = "set TRITON_CACHE_DIR to a writable folder on a local disk, and check that the C compiler runs"
+_MEMORY_FIX = "free some memory, for example with a smaller batch"
+_MISMATCH_FIX = "please report this, with the GPU and the release of Triton"
+
+
+@dataclass
+class Failure:
+    """Why the last try of a check failed, and when the next one is due."""
+
+    problem: str
+    fix: str
+    is_final: bool
+    tries: int = 1
+    uses_to_skip: int = 0
+
+
+verdicts: dict[Check, bool] = {}
+"""The final results. A check that may still pass has none."""
+failures: dict[Check, Failure] = {}
+"""The checks whose last try failed."""
+_troubled_devices: set[torch.device] = set()  # on which a try has ever failed
+_advised_fixes: set[str] = set()
 
 
 def passes_check(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    """Return whether the Triton kernel `variant` matches the eager code bitwise on `device`; warn once if not."""
-    if (device, variant) not in verdicts:
-        _record_verdict(form, device, variant, lambda: _compare(form, variant, device, reference))
-    return verdicts[device, variant]
+    """Return whether the Triton kernel `variant` is known to match the eager code bitwise on `device`."""
+    if (device, variant) in verdicts:
+        return verdicts[device, variant]
+    return _check_kernel(form, (device, variant), lambda: _compare(form, variant, device, reference))
 
 
 def passes_sum_check(form: Format, device: torch.device, reference: Reference) -> bool:
-    """Return whether `gpu.sum_packets` matches the eager code bitwise on `device`; warn once if it does not."""
-    if (device, form) not in verdicts:
-        _record_verdict(form, device, form, lambda: _compare_sum(form, device, reference))
-    return verdicts[device, form]
+    """Return whether `gpu.sum_packets` is known to match the eager code bitwise on `device`."""
+    if (device, form) in verdicts:
+        return verdicts[device, form]
+    return _check_kernel(form, (device, form), lambda: _compare_sum(form, device, reference))
 
 
-def _record_verdict(form: Format, device: torch.device, key: gpu.Variant | Format, compare: Callable[[], bool]) -> None:
-    if is_capturing():  # the check would fail, and disable the kernel for eager steps too
+def _check_kernel(form: Format, check: Check, compare: Callable[[], bool]) -> bool:
+    device = check[0]
+    if is_capturing():  # the check waits for the device, which would end the capture
+        if device in _troubled_devices:  # a failure may have kept the warm-up from reaching this check
+            return False
         reason = "its first use is checked on the host"
         raise build_capture_error("a codec's Triton kernel", reason, "run an eager step before the capture")
+    start = device, None
+    if device.type in gpu.DEVICE_TYPES and not _try_check(form, start, lambda: _start_triton(device)):
+        if start in verdicts:
+            verdicts[check] = False
+        return False
+    return _try_check(form, check, compare)
+
+
+def _start_triton(device: torch.device) -> bool:
+    gpu.launch_trial(device)
+    return True
+
+
+def _try_check(form: Format, check: Check, compare: Callable[[], bool]) -> bool:
+    """Run `compare` if a try is due, record the outcome, and return whether the check has passed."""
+    if check in verdicts:
+        return verdicts[check]
+    previous = failures.get(check)
+    if previous and previous.uses_to_skip:
+        previous.uses_to_skip -= 1
+        return False
     try:
-        problem = "" if compare() else "its result differs from the eager code"
+        failure = None if compare() else Failure("its result differs from the eager code", _MISMATCH_FIX, is_final=True)
     except Exception as error:  # compilers and drivers raise many kinds
-        problem = f"{type(error).__name__}: {error}"
-    verdicts[device, key] = not problem
-    if problem:
-        warnings.warn(
-            f"the Triton kernel for {form.kind.name.lower()} failed its check on {device} ({problem}); the slower "
-            "eager code runs instead, and PTCOLLECT_KERNELS=0 skips the check",
-            RuntimeWarning,
-            stacklevel=1,
-        )
+        failure = _classify_error(error)
+    if failure is None:
+        failures.pop(check, None)
+        verdicts[check] = True
+        return True
+    if previous:
+        failure.tries, failure.uses_to_skip = previous.tries + 1, _BACKOFF**previous.tries - 1
+    failures[check] = failure
+    _troubled_devices.add(check[0])
+    if failure.is_final or failure.tries >= _MAX_TRIES:
+        verdicts[check] = False
+    if failure.is_final or previous:  # one passing error costs too little for a warning
+        _warn_once(form, check[0], failure)
+    return False
+
+
+def _classify_error(error: Exception) -> Failure:
+    """Only a compiler's refusal is final. Ranks that fill one cache together can raise errors of any type."""
+    problem = f"{type(error).__name__}: {error}"
+    if re.search(r"MemoryError|out of memory|allocate memory", problem):
+        return Failure(problem, _MEMORY_FIX, is_final=False)
+    is_from_compiler = isinstance(error, CalledProcessError) or type(error).__module__.startswith("triton.")
+    names_compiler = re.search(r"ptxas|PTX|C compiler", problem)  # older Tritons raise a plain RuntimeError
+    if is_from_compiler or (isinstance(error, RuntimeError) and names_compiler):
+        return Failure(problem, _COMPILER_FIX, is_final=True)
+    return Failure(problem, _CACHE_FIX, is_final=False)
+
+
+def _warn_once(form: Format, device: torch.device, failure: Failure) -> None:
+    if failure.fix in _advised_fixes:
+        return
+    _advised_fixes.add(failure.fix)
+    duration = "" if failure.is_final else f" unless one of {_MAX_TRIES - failure.tries} later tries succeeds"
+    warnings.warn(
+        f"the Triton kernel for {form.kind.name.lower()} failed its check on {device} ({failure.problem}); the slower "
+        f"eager code runs instead{duration}, and PTCOLLECT_KERNELS=0 skips the check; {failure.fix}",
+        RuntimeWarning,
+        stacklevel=1,
+    )
 
 
 def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bool:

@@ -1,13 +1,15 @@
 """A device kernel runs only after it has matched the eager code on that device."""
 
 import contextlib
+import errno
+import json
 from unittest import mock
 
 import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.kernels import gpu
+from ptcollect.kernels import gpu, self_check
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
 from tests.support import emulated_triton
 from tests.support.hops import KEY, draw_values
@@ -39,3 +41,55 @@ def check_kernel(rank, n):
 @emulated_only
 def test_a_failing_or_wrong_kernel_falls_back_to_eager_with_one_warning():
     run_on_device(1, check_kernel)
+
+
+PASSING_ERRORS = [
+    (OSError(errno.ESTALE, "Stale file handle"), "TRITON_CACHE_DIR"),
+    (ImportError("__triton_launcher.so: file too short"), "TRITON_CACHE_DIR"),
+    (json.JSONDecodeError("Expecting value", "", 0), "TRITON_CACHE_DIR"),
+    (torch.OutOfMemoryError("CUDA out of memory"), "free some memory"),
+    (RuntimeError("Triton Error [CUDA]: out of memory"), "free some memory"),
+    (MemoryError(), "free some memory"),
+]
+
+
+def list_tries(block, error, failures, uses):
+    """Encode `uses` times with a kernel whose first `failures` launches raise. Return the uses that launched it."""
+    codec, x, tries = pc.codecs.int8(block), draw_values("normal", 100, 0), []
+    expected = codec.encode(x, KEY)
+
+    def run_hop(form, hop, packet):
+        tries.append(use)
+        if len(tries) <= failures:
+            raise error
+        emulated_triton.run_hop(form, hop, packet)
+
+    with mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=run_hop):
+        for use in range(uses):  # noqa: B007
+            assert torch.equal(codec.encode(x.to(DEVICE), KEY).cpu(), expected)
+    return sorted(set(tries))
+
+
+def check_passing_errors(rank, n):
+    for block, (error, fix) in enumerate(PASSING_ERRORS, 64):
+        assert list_tries(block, error, failures=1, uses=3) == [0, 1, 2]
+        with mock.patch.object(self_check, "_advised_fixes", set()), pytest.warns(RuntimeWarning, match=fix) as caught:
+            assert list_tries(block + 16, error, failures=3, uses=23) == [0, 1, 5, 21, 22]
+        assert len(caught) == 1
+
+
+@emulated_only
+def test_a_passing_error_leaves_no_verdict_and_warns_only_if_it_repeats():
+    run_on_device(1, check_passing_errors)
+
+
+def check_bounded_tries(rank, n):
+    with mock.patch.object(self_check, "_BACKOFF", 1), pytest.warns(RuntimeWarning, match="Stale") as caught:
+        tries = [list_tries(block, PASSING_ERRORS[0][0], failures=100, uses=20) for block in (64, 65)]
+    assert tries == [list(range(8))] * 2
+    assert len(caught) == 1
+
+
+@emulated_only
+def test_an_error_that_stays_gets_eight_tries_and_one_warning_for_all_kernels():
+    run_on_device(1, check_bounded_tries)

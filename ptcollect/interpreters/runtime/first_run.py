@@ -14,7 +14,7 @@ from ptcollect.interpreters.runtime.group_set import GroupSet
 from ptcollect.interpreters.runtime.streams import find_first_device
 from ptcollect.interpreters.step.caller import Caller
 from ptcollect.kernels.dispatch import has_kernels
-from ptcollect.kernels.self_check import verdicts
+from ptcollect.kernels.self_check import failures, verdicts
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.compress import list_codecs
@@ -61,4 +61,4 @@ def _describe_kernels(pipeline: Pipeline, device: torch.device) -> str:
         return "eager"
     if device.type == "cpu":
         return "C"
-    return "Triton" if verdicts and all(verdicts.values()) else "eager"
+    return "Triton" if verdicts and not failures else "eager"
