@@ -47,7 +47,7 @@ def doctor(
     torchrun --nproc-per-node 4 -m ptcollect doctor
 
     Checks that all ranks are present, and checks their environment, versions, backends, interfaces and threads. Then
-    sends data between every pair of ranks, times the first collectives, and runs a ptcollect pipeline. Rank 0 prints
+    sends data between every pair of ranks, times the first collectives, and takes a step of "sqrt8". Rank 0 prints
     one table. The exit code is 1 if any check failed. Without a launcher, only the single-process checks run.
     """
     read_device(device_name, backend)  # reject a wrong option before waiting for other ranks

@@ -14,7 +14,9 @@ from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrder
 from ptcollect.interpreters.runtime.transports.transport import Operation
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import read_counters
+from tests.cuda.test_doctor_failures import BETWEEN, GRAPH_ERROR, fail_communicators
 from tests.cuda.training import attach_to_new_model, train
+from tests.gpu.devices import allow_aborts
 
 CACHED_BYTES = 32 << 20
 OUT_OF_MEMORY = "Cuda failure 2 'out of memory'"
@@ -126,3 +128,15 @@ def check_nccl_error(rank, n, variable, cause, fix):
 )
 def test_an_error_inside_nccl_reaches_the_caller_with_its_cause_and_the_fix(variable, cause, fix):
     run_on_gpus(2, check_nccl_error, environment=EAGER, variable=variable, cause=cause, fix=fix)
+
+
+def check_graph_file(rank, n):
+    allow_aborts()
+    model, optimizer, _ = attach_to_new_model("ddp", "sqrt8")
+    with fail_communicators(BETWEEN, GRAPH_ERROR), pytest.raises(RuntimeError, match="NCCL_GRAPH_FILE") as caught:
+        train(model, optimizer, range(1))
+    assert "may have exited" not in str(caught.value)
+
+
+def test_attach_names_the_graph_file_that_refuses_a_communicator_and_blames_no_peer():
+    run_on_gpus(4, check_graph_file, nodes=2, environment=EAGER)

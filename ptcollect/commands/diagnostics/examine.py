@@ -16,12 +16,13 @@ from ptcollect.commands.diagnostics.launch import Launch
 from ptcollect.commands.diagnostics.meeting import POLL_SECONDS, Meeting, RankReport
 from ptcollect.commands.diagnostics.network import LARGE, check_group, check_pairs
 
-STEPS = 10  # how many timeouts an examination can last at most, if everything that can hang does
+STEPS = 12  # how many timeouts an examination can last at most, if everything that can hang does
 
 TIMED = {
     "group": "created in {group:.0f} ms",
     "all_reduce": "first {first all_reduce:.1f} ms, second {second all_reduce:.1f} ms; the values are correct",
     "ring_reduce": "first {first ring_reduce:.1f} ms, second {second ring_reduce:.1f} ms; the values are correct",
+    "sqrt8": "first step {sqrt8:.1f} ms, with its connections and kernels; the mean is correct",
 }
 """The message template of each timed check, filled in with the slowest rank's times."""
 

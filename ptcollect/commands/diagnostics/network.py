@@ -1,9 +1,10 @@
-"""The network checks of ``doctor``: transfers between all pairs of ranks, collectives, and a ptcollect call."""
+"""The network checks of ``doctor``: transfers between all pairs of ranks, collectives, and ptcollect's calls."""
 
 from __future__ import annotations
 
 import math
 import time
+import warnings
 from collections.abc import Callable
 from contextlib import closing
 from datetime import timedelta
@@ -21,7 +22,9 @@ from ptcollect.interpreters.runtime.connecting import GLOO_ADVICE, GlooAttempt, 
 from ptcollect.interpreters.runtime.engine import describe_transport
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.runtime.transports.choice import connect_host
+from ptcollect.interpreters.runtime.transports.nccl_failures import find_local_fix
 from ptcollect.interpreters.runtime.transports.transport import Transport, first_line
+from ptcollect.kernels import self_check
 from ptcollect.measure.devices import get_device_id
 from ptcollect.measure.tournament import schedule_round_robin
 
@@ -106,7 +109,7 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
 
 
 def check_group(meeting: Meeting, report: RankReport, device: str, backend: str) -> None:
-    """Create a process group of all ranks, then time and verify its first all-reduces and `ring_reduce` calls."""
+    """Create a process group of all ranks, then time and verify its first all-reduces and pipeline calls."""
     rank, n = meeting.launch.rank, meeting.launch.world_size
     total = float(n * (n + 1) // 2)
 
@@ -137,6 +140,7 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         *([] if "gloo" in backend else [("gloo", partial(_check_gloo, meeting))]),  # otherwise the pairs have shown it
         ("first ring_reduce", ring_reduce),
         ("second ring_reduce", ring_reduce),
+        ("sqrt8", partial(_check_sqrt8, rank, n, device, report)),
     ]
     for name, step in steps:
         meeting.record_current_step(name)
@@ -148,6 +152,21 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
             return
         report.seconds[name] = time.monotonic() - start
     report.transport = describe_transport(None)
+
+
+def _check_sqrt8(rank: int, n: int, device: str, report: RankReport) -> None:
+    """Take a step of "sqrt8", which has its own communicators and kernels, and report each kernel that is not used."""
+    # Equal magnitudes are encoded without loss, and random signs show a misplaced element.
+    signs = torch.randn(1024 * n, generator=torch.Generator().manual_seed(0)).sign()
+    grads = [(part * (rank + 1)).to(device) for part in signs.tensor_split([256])]
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "the Triton kernel")  # it becomes a finding
+        mean = pc.parse("sqrt8")(grads)
+    for failure in self_check.failures.values():
+        cause = failure.problem.partition("\n")[0]
+        what = f"rank {rank} runs slower eager code, because a Triton kernel failed its check: {cause}"
+        report.findings.append(Finding("kernels", "warning", what, failure.fix))
+    assert_close(torch.cat(mean).cpu(), signs * (n + 1) / 2, rtol=1e-4, atol=0)
 
 
 def _check_gloo(meeting: Meeting) -> None:
@@ -169,6 +188,15 @@ def _check_gloo(meeting: Meeting) -> None:
 
 def _describe_failure(step: str, rank: int, error: Exception, backend: str) -> Finding:
     what = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
+    if fix := find_local_fix(error):
+        return Finding(step, "failed", what.removesuffix(f"; {fix}"), fix)
+    if step == "sqrt8" and "gloo" not in backend:
+        fix = (
+            "unlike the earlier checks, this one uses Triton kernels, an all-to-all, and communicators within and "
+            "between the nodes; try PTCOLLECT_KERNELS=0, remove NCCL_GRAPH_FILE if it is set, and read NCCL's log "
+            "(NCCL_DEBUG=INFO); if a rank was still compiling, pass a longer --timeout"
+        )
+        return Finding(step, "failed", what, fix)
     if isinstance(error, AssertionError):
         return Finding(step, "failed", what, "versions of torch differ between ranks, or memory is faulty")
     if "gloo" not in backend:  # then no pairs were checked

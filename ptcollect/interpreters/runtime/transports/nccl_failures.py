@@ -21,6 +21,11 @@ _FIXES = {
     r"creating shared memory segment|failed to extend /dev/shm": (
         "NCCL needs more space in /dev/shm; in Docker, raise --shm-size or pass --ipc=host"
     ),
+    # Azure's image for PCIe A100s sets the variable (nccl#1008).
+    r"XML Import Channel": (
+        "NCCL_GRAPH_FILE fits only communicators with all GPUs of a node, so remove it from the environment, "
+        "/etc/nccl.conf and ~/.nccl.conf"
+    ),
     r"unhandled cuda error|invalid usage|invalid argument \(run with": "set NCCL_DEBUG=WARN for details",
 }
 
