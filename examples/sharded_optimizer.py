@@ -108,11 +108,18 @@ class ShardedOptimizer(torch.optim.Optimizer):
     the residual, the copy minus the weights, so the loop may clamp or load weights, if it does so on all ranks.
     All ranks must call the constructor, `add_param_group`, `step` and `state_dict`.
 
-    Only `step` averages the gradients, so accumulation sends nothing, and `max_norm` must replace `clip_grad_norm_`.
-    A trained parameter without a gradient counts as having zeros.
+    It differs from torch's optimizers in these ways:
 
-    It trains the parameters that require a gradient when it is created or loaded. The loop may freeze them between
-    backward and `step`, as a GAN's may, if they have a gradient on all ranks.
+    - Only `step` averages the gradients, so accumulation sends nothing, and `max_norm` must replace `clip_grad_norm_`.
+    - A trained parameter without a gradient counts as having zeros, so momentum and weight decay still apply.
+    - It trains the parameters that require a gradient when it is created or loaded. The loop may freeze them between
+      backward and `step`, as a GAN's may, if they have a gradient on all ranks. Unfreeze them before the next forward.
+    - It broadcasts its own parameters. For others and for buffers, call ``pc.sync_params(pc.broadcast(), model)``.
+    - All ranks skip an overflow, but each GradScaler keeps its own scale. Test ``grad_norm.isfinite()``, not the scale.
+    - `state_dict` takes 12 bytes per AdamW parameter on every rank. For large models, pass ``rank0_only=True``, save
+      on rank 0, and read with ``torch.load(path, mmap=True)``.
+    - ``OneCycleLR`` and ``CyclicLR`` cycle only `betas`, and not Muon's momentum.
+    - ``differentiable`` and coupled weight decay raise. ``foreach``, ``fused`` and ``capturable`` have no effect.
 
     Args:
         params: parameters, or groups with the options of torch's AdamW or Muon. All ranks start from rank 0's values.
