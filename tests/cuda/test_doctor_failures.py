@@ -117,7 +117,7 @@ def run_with_fallback(rank, n, kernel):
 def test_doctor_names_the_rank_whose_kernel_falls_back(kernel):
     code, printed = run_on_gpus(4, run_with_fallback, backend=None, nodes=2, kernel=kernel)[0]
     assert code == 0
-    assert "kernels warning rank 3 runs slower eager code" in printed
+    assert "kernels warning rank 3 used slower eager code" in printed
     assert FALLBACKS[kernel][1] in printed
     assert "the mean is correct" in printed
 

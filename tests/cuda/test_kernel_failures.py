@@ -94,6 +94,8 @@ def test_a_rank_that_cannot_compile_warns_once_and_keeps_the_bits_of_the_others(
 
 
 def encode_on_an_unknown_gpu(rank, n):
+    warnings.filterwarnings("ignore", r"\s*Stand-in GPU with CUDA capability")  # torch 2.6 does not know it either
+    torch.cuda.init()
     x, codec = draw_values("normal", 1000, 0), pc.codecs.sqrt8()
     with open(os.devnull, "w") as sink:  # noqa: PTH123
         for descriptor in (1, 2):  # LLVM and Triton print what they cannot compile
@@ -107,11 +109,12 @@ def encode_on_an_unknown_gpu(rank, n):
 def test_a_gpu_that_triton_does_not_know_gets_the_eager_code():
     release = tuple(map(int, triton.__version__.split(".")[:2]))
     capability = "103" if release < (3, 4) else "107" if release < (3, 8) else "129"  # no GPU has 12.9 yet
-    run_on_gpus(1, encode_on_an_unknown_gpu, environment={"STANDIN_CAPABILITY": capability})
+    run_on_gpus(1, encode_on_an_unknown_gpu, backend=None, environment={"STANDIN_CAPABILITY": capability})
 
 
 def capture_after_failures(rank, n, wrapper, count):
-    warnings.filterwarnings("ignore", "the Triton kernel" if count > 1 else "nothing")
+    if count > 1:
+        warnings.filterwarnings("ignore", "the Triton kernel")
     launch, captured_launches = gpu.launch, []
 
     def record_launch(*args, **options):

@@ -93,3 +93,16 @@ def check_bounded_tries(rank, n):
 @emulated_only
 def test_an_error_that_stays_gets_eight_tries_and_one_warning_for_all_kernels():
     run_on_device(1, check_bounded_tries)
+
+
+def check_capture(rank, n):
+    error = PASSING_ERRORS[0][0]
+    assert list_tries(64, error, failures=1, uses=1) == [0]
+    with mock.patch.object(self_check, "is_capturing", return_value=True):
+        assert list_tries(64, error, failures=0, uses=3) == []
+    assert list_tries(64, error, failures=0, uses=1) == [0]
+
+
+@emulated_only
+def test_a_try_that_is_due_waits_until_a_capture_has_ended():
+    run_on_device(1, check_capture)

@@ -1,7 +1,9 @@
 """Test that the PTX of the Triton kernels for T4 and H100 matches the eager code bitwise. It is executed on the CPU."""
 
+import itertools
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -12,12 +14,13 @@ from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
 from ptcollect.kernels import gpu, self_check
 from ptcollect.kernels.dispatch import run_eagerly
-from tests.support.hops import KINDS, Case, assert_matches_eager
+from tests.support.hops import KEY, KINDS, Case, assert_matches_eager, draw_values
 from tests.triton_kernels.ptx.launcher import execute_launches
 from tests.triton_kernels.ptx.memory import InvalidAccessError, check_alignment
 
 CPU = torch.device("cpu")
 NUMEL = 1272  # the second tile is partial
+LARGE_NUMEL, TAIL = 2**31 + 2**20, 2048
 CUTS = (300, 1100)
 HOPS = {
     "vectorized": {"numel": NUMEL, "offset": 4, "grain": 4, "residual": "added", "out": "over x"},
@@ -89,3 +92,29 @@ def test_executor_detects_an_access_beside_a_row(sizes, shift):
 def test_executor_detects_a_misaligned_access():
     with pytest.raises(InvalidAccessError, match="16 bytes at 0x18 are misaligned"):
         check_alignment(np.array([0, 24]), 16)
+
+
+def list_last_tiles(columns, rows):
+    return itertools.product(columns[-2:], rows[-1:])
+
+
+@pytest.mark.parametrize("packets", [1, 2])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "bf16"])
+def test_the_last_tiles_beyond_int32_equal_the_cpus(name, packets):
+    """Only these tiles are executed, so the rest of the memory is never touched."""
+    codec = codecs.by_name(name)
+    form, width, tail = codec.fused_format, LARGE_NUMEL // packets, draw_values("normal", TAIL, 0)
+    try:
+        x, total = torch.empty(LARGE_NUMEL), torch.empty(width)
+        packet = torch.empty(packets * form.count_bytes(width), dtype=torch.uint8)
+    except RuntimeError:
+        pytest.skip("needs 22 GB of address space")
+    x[-TAIL:] = tail
+    row = Row.over(x) if packets == 1 else Row.over(x[:-1500], x[-1500:])
+    last_tiles = mock.patch("tests.triton_kernels.ptx.launcher.itertools", SimpleNamespace(product=list_last_tiles))
+    with execute_launches("sm_90"), last_tiles:
+        gpu.run_hop(form, Hop(row, out=row, _packets=packets), packet)
+        gpu.sum_packets(form, packet[-form.count_bytes(width) :], total, 1.0)
+    expected = codec.decode(codec.encode(tail, KEY), TAIL, torch.float32)
+    assert torch.equal(x[-TAIL:], expected)
+    assert torch.equal(total[-TAIL:], expected)

@@ -164,7 +164,7 @@ def _check_sqrt8(rank: int, n: int, device: str, report: RankReport) -> None:
         mean = pc.parse("sqrt8")(grads)
     for failure in self_check.failures.values():
         cause = failure.problem.partition("\n")[0]
-        what = f"rank {rank} runs slower eager code, because a Triton kernel failed its check: {cause}"
+        what = f"rank {rank} used slower eager code, because a Triton kernel failed its check: {cause}"
         report.findings.append(Finding("kernels", "warning", what, failure.fix))
     assert_close(torch.cat(mean).cpu(), signs * (n + 1) / 2, rtol=1e-4, atol=0)
 
