@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 
-class Place(NamedTuple):
+class SettingKey(NamedTuple):
     """Where a setting is."""
 
     owner: int | str
@@ -27,18 +27,18 @@ class Settings:
 
     def __init__(self, optimizers: list[Any], schedulers: Mapping[str, Any]) -> None:
         self._optimizers, self._schedulers = optimizers, schedulers
-        values: dict[Place, Any] = {}
+        values: dict[SettingKey, Any] = {}
         for index, optimizer in enumerate(optimizers):
             state_keys = _list_state_keys(optimizer)
             for number, group in enumerate(optimizer.param_groups):
-                values |= {Place(index, number, key): group[key] for key in group.keys() - state_keys}
+                values |= {SettingKey(index, number, key): group[key] for key in group.keys() - state_keys}
         for name, scheduler in schedulers.items():
-            values |= {Place(name, 0, key): value for key, value in scheduler.state_dict().items()}
+            values |= {SettingKey(name, 0, key): value for key, value in scheduler.state_dict().items()}
         self._values = values
         self.texts = {place: text for place, value in values.items() if (text := _describe(value))}
         """The values in a form that ranks can exchange and compare."""
 
-    def restore_edits(self, saved_texts: Iterable[Mapping[Place, str]]) -> None:
+    def restore_edits(self, saved_texts: Iterable[Mapping[SettingKey, str]]) -> None:
         """Set each value again that is in none of `saved_texts`, the `texts` that the ranks have saved."""
         saved = {item for texts in saved_texts for item in texts.items()}
         for place, _ in self.texts.items() - saved:

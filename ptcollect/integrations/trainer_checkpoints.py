@@ -11,6 +11,7 @@ import logging
 import os
 import re
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 
 from ptcollect.integrations.parts import gather_objects
@@ -45,9 +46,12 @@ def place_marker(folder: Path, rank: int) -> None:
     """Record that `rank` begins to save into `folder`."""
     marker = _name_marker(folder, rank)
     marker.parent.mkdir(parents=True, exist_ok=True)
-    # The time of an earlier marker says which files that save has damaged.
-    if not (marker.exists() and _was_interrupted(folder, marker)):
-        marker.touch()
+    if marker.exists() and _was_interrupted(folder, marker):  # its time says which files that save has damaged
+        return
+    marker.touch()
+    with suppress(OSError):  # another rank may be renaming a file, or the disk may not store times
+        if (newest := _find_newest_time(folder)) >= marker.stat().st_mtime_ns:  # clocks of file systems are coarse
+            os.utime(marker, ns=(newest + 1, newest + 1))
 
 
 def remove_markers(folder: Path, rank: int, ranks: int) -> None:
@@ -88,11 +92,15 @@ def _was_interrupted(folder: Path, marker: Path) -> bool:
         last_files.append(folder / f"rng_state_{rank}.pth")
     try:
         start = marker.stat().st_mtime_ns
-        has_begun = any(path.stat().st_mtime_ns >= start for path in folder.rglob("*") if path.is_file())
+        has_begun = _find_newest_time(folder) >= start
         has_ended = all(path.stat().st_mtime_ns >= start for path in last_files)
     except FileNotFoundError:
         return True
     return not all(map(_is_whole, last_files)) or (has_begun and not has_ended)
+
+
+def _find_newest_time(folder: Path) -> int:
+    return max((path.stat().st_mtime_ns for path in folder.rglob("*") if path.is_file()), default=0)
 
 
 def _is_whole(file: Path) -> bool:

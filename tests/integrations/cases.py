@@ -1,7 +1,9 @@
 """The `cases` decorator that parametrizes `check_*` functions, and helpers shared by the framework checks."""
 
+import logging
 import warnings
 from contextlib import contextmanager
+from logging.handlers import BufferingHandler
 
 import optree
 import pytest
@@ -89,9 +91,35 @@ def use_own_disk(folder):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(disk)
         patch.setenv("LOCAL_RANK", "0")
+        patch.setenv("NODE_RANK", str(rank()))
         AcceleratorState._reset_state(reset_partial_state=True)
         yield
     AcceleratorState._reset_state(reset_partial_state=True)
+
+
+@contextmanager
+def use_disks(folder, disks):
+    """Work in a directory under `folder`. If `disks` is "separate", each rank is a node with its own."""
+    if disks == "separate":
+        with use_own_disk(folder):
+            yield
+        return
+    (folder / "disk0").mkdir(parents=True, exist_ok=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder / "disk0")
+        yield
+
+
+@contextmanager
+def record_logs():
+    """Yield a list that receives ptcollect's log lines when the block ends."""
+    logger, handler, lines = logging.getLogger("ptcollect"), BufferingHandler(100), []
+    logger.addHandler(handler)
+    try:
+        yield lines
+    finally:
+        logger.removeHandler(handler)
+        lines += [record.getMessage() for record in handler.buffer]
 
 
 @contextmanager

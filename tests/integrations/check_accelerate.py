@@ -9,47 +9,20 @@ import accelerate
 import pytest
 import torch
 import torch.distributed as dist
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import ptcollect as pc
 from benchmarks.harness.trainers import rank
+from tests.integrations.accelerate_runs import Run
 from tests.integrations.cases import (
     PIPELINES,
-    Net,
     average,
     cases,
     flatten,
     gather,
     is_replicated,
-    make_batch,
     record_warnings,
     use_own_disk,
 )
-
-
-class Run:
-    def __init__(self, pipeline, register_ema=None, **project):
-        configuration = accelerate.utils.ProjectConfiguration(**project)
-        self.accelerator, self.net = accelerate.Accelerator(cpu=True, project_config=configuration), Net()
-        self.ema = AveragedModel(self.net, multi_avg_fn=get_ema_multi_avg_fn(0.8))
-        self.model, self.optimizer = self.accelerator.prepare(self.net, torch.optim.AdamW(self.net.parameters(), 0.03))
-        if register_ema == "before_attach":
-            self.accelerator.register_for_checkpointing(self.ema)
-        self.handle = pc.integrations.accelerate.attach(PIPELINES[pipeline], self.accelerator, self.model)
-        if register_ema == "after_attach":
-            self.accelerator.register_for_checkpointing(self.ema)
-
-    def train(self, start, stop):
-        for step in range(start, stop):
-            self.accelerator.backward(self.model(make_batch(step))["loss"])
-            self.optimizer.step()
-            self.optimizer.zero_grad()
-            self.ema.update_parameters(self.net)
-        return flatten(self.net)
-
-    def copy_values(self):
-        moments = self.optimizer.state_dict()["state"]
-        return {"weights": flatten(self.net), "optimizer": flatten(moments), "state": flatten(self.handle.state)}
 
 
 def check_ddp_is_switched_off_after_gc_freeze(folder):

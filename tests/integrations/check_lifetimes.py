@@ -16,8 +16,8 @@ import ptcollect as pc
 from benchmarks.harness.trainers import rank
 from ptcollect.integrations import lightning, transformers
 from tests.integrations import lightning_runs, trainer_runs
+from tests.integrations.accelerate_runs import Run
 from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated
-from tests.integrations.check_accelerate import Run
 from tests.support.garbage import count_collections
 
 TRIALS = 3

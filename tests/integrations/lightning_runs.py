@@ -1,5 +1,7 @@
 """A small run of Lightning, with four steps per epoch."""
 
+import os
+
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
@@ -7,8 +9,10 @@ import torch.distributed as dist
 from tests.integrations.cases import HELD_OUT_SAMPLES, Net, flatten, make_batch
 
 
-def make_module(package):
+def make_module(package, edit=None):
     class Module(package.LightningModule):
+        rate = 0.03
+
         def __init__(self):
             super().__init__()
             self.net = Net()
@@ -20,20 +24,31 @@ def make_module(package):
             self.log("held_out", self.net(batch)["loss"], sync_dist=True)
 
         def configure_optimizers(self):
-            return torch.optim.AdamW(self.parameters(), 0.03)
+            return torch.optim.AdamW(self.parameters(), self.rate)
+
+        def on_load_checkpoint(self, checkpoint):
+            if edit is not None:
+                edit(checkpoint)
 
     return Module()
 
 
-def fit(*callbacks, checkpoint=None, validates=False, package=pl, **changes):
-    """Fit a small model with Lightning, and return the Trainer once all ranks have written their files."""
-    options = {"accelerator": "cpu", "devices": 2, "max_epochs": 2, "num_sanity_val_steps": 0, "logger": False}
+def fit(*callbacks, checkpoint=None, validates=False, package=pl, edit=None, waits=True, **changes):
+    """Fit a small model with Lightning, and return the Trainer once all ranks have written their files.
+
+    `edit` receives a checkpoint before it is loaded. Without `waits`, a rank returns without waiting for the others.
+    """
+    nodes = 2 if "NODE_RANK" in os.environ else 1  # see `use_own_disk`
+    options = {"accelerator": "cpu", "devices": 2 // nodes, "num_nodes": nodes, "max_epochs": 2}
+    options |= {"num_sanity_val_steps": 0, "logger": False}
     options |= {"enable_progress_bar": False, "enable_model_summary": False}
     options |= {"enable_checkpointing": any(isinstance(each, package.callbacks.Checkpoint) for each in callbacks)}
     trainer = package.Trainer(callbacks=list(callbacks), **options | changes)
     batches = torch.stack([make_batch(step) for step in range(4)])
-    trainer.fit(make_module(package), batches, HELD_OUT_SAMPLES[None] if validates else None, ckpt_path=checkpoint)
-    dist.barrier()
+    held_out = HELD_OUT_SAMPLES[None] if validates else None
+    trainer.fit(make_module(package, edit), batches, held_out, ckpt_path=checkpoint)
+    if waits:
+        dist.barrier()
     return trainer
 
 

@@ -19,12 +19,12 @@ def call_on(event, function):
 
 
 def make_trainer(folder, pipeline, *callbacks, trainer_class=transformers.Trainer, **changes):
-    """Return a small CPU Trainer. `pipeline` is a key of `PIPELINES`, a `SyncCallback`, or None for a stock Trainer."""
+    """Return a small CPU Trainer. `pipeline` is a key of `PIPELINES`, a text, a `SyncCallback`, or None."""
     options = {"max_steps": 8, "save_steps": 4, "learning_rate": 0.03, "per_device_train_batch_size": 2}
     options |= {"optim": "adamw_torch", "logging_strategy": "no", "prediction_loss_only": True}
     options |= {"use_cpu": True, "report_to": [], "disable_tqdm": True}
     arguments = transformers.TrainingArguments(str(folder), **options | changes)
-    sync = SyncCallback(PIPELINES[pipeline]) if isinstance(pipeline, str) else pipeline
+    sync = SyncCallback(PIPELINES.get(pipeline, pipeline)) if isinstance(pipeline, str) else pipeline
     training, held_out = ([{"x": x, "labels": x} for x in samples] for samples in (TRAINING_SAMPLES, HELD_OUT_SAMPLES))
     trainer = trainer_class(Net(), arguments, None, training, held_out, callbacks=[*filter(None, [sync]), *callbacks])
     trainer.remove_callback(transformers.PrinterCallback)

@@ -1,0 +1,339 @@
+"""Checks that a handle's state belongs to its checkpoint: where it is written, and when it is replaced or removed."""
+
+import errno
+import shutil
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import lightning.pytorch as pl
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+from safetensors.torch import load_file
+
+import ptcollect as pc
+from benchmarks.harness.trainers import rank
+from ptcollect.integrations import lightning
+from ptcollect.integrations.transformers import SyncCallback, find_checkpoint
+from tests.integrations.accelerate_runs import Run
+from tests.integrations.cases import (
+    PIPELINES,
+    Net,
+    cases,
+    flatten,
+    gather,
+    is_replicated,
+    make_batch,
+    record_logs,
+    record_warnings,
+    use_disks,
+)
+from tests.integrations.check_like_off import Staging
+from tests.integrations.lightning_runs import fit, fit_weights
+from tests.integrations.trainer_runs import call_on, make_trainer, train, train_uninterrupted
+from tests.support.ranks import in_turn
+
+DILOCO = PIPELINES["diloco"]
+OTHER_MODEL = "the checkpoint's model is not the one"
+
+
+# The Trainer --------------------------------------------------------------------------------------------------------
+
+
+@cases(pipeline=PIPELINES)
+def check_the_part_follows_a_staged_checkpoint(folder, pipeline):
+    with use_disks(folder, "shared"):
+        train(make_trainer("out", pipeline, trainer_class=Staging))
+        assert sorted(path.name for path in Path("out").iterdir()) == ["checkpoint-4", "checkpoint-8"]
+        resumed = train(make_trainer("again", pipeline), "out/checkpoint-4")
+    assert torch.equal(resumed, train_uninterrupted(pipeline))
+
+
+def check_a_subclass_that_saves_other_weights_resumes_exactly(folder):
+    class SavesHalves(transformers.Trainer):
+        @torch.no_grad()
+        def _save_checkpoint(self, model, trial):
+            torch._foreach_mul_(list(model.parameters()), 0.5)
+            super()._save_checkpoint(model, trial)
+            torch._foreach_mul_(list(model.parameters()), 2.0)
+
+    train(make_trainer(folder, "diloco", trainer_class=SavesHalves))
+    with record_warnings(f"{OTHER_MODEL}.* This is harmless if your code saves other weights") as caught:
+        resumed = train(make_trainer(folder, "diloco"), folder / "checkpoint-4")
+    assert len(caught) == 1
+    assert torch.equal(resumed, train_uninterrupted("diloco"))
+
+
+def check_a_checkpoint_that_was_converted_to_bf16_resumes_without_a_warning(folder):
+    class SavesBf16(transformers.Trainer):
+        def _save(self, output_dir=None, state_dict=None):
+            super()._save(output_dir, {name: x.bfloat16() for name, x in self.model.state_dict().items()})
+
+    train(make_trainer(folder, "diloco", trainer_class=SavesBf16, eval_strategy="steps", eval_steps=4))
+    assert torch.equal(train(make_trainer(folder, "diloco"), folder / "checkpoint-4"), train_uninterrupted("diloco"))
+
+
+@cases(pipeline=PIPELINES)
+def check_a_stateless_run_replaces_the_state_of_an_earlier_trial(folder, pipeline):
+    train(make_trainer(folder, pipeline))
+    with pytest.raises(pc.PipelineError, match=r"To resume with a fresh state.* delete the folder .*-4/ptcollect on"):
+        train(make_trainer(folder, "sqrt8"), folder / "checkpoint-4")
+    expected = train(make_trainer(folder, "sqrt8"))
+    assert not list(folder.glob("*/ptcollect"))
+    assert torch.equal(train(make_trainer(folder, "sqrt8"), folder / "checkpoint-4"), expected)
+
+
+@cases(pipeline=PIPELINES)
+def check_a_save_within_a_step_is_written_at_once_and_repeated(folder, pipeline):
+    def save(step, _):
+        if step == 4:
+            trainer._save_checkpoint(trainer.model, None)
+            assert find_checkpoint(folder) == str(folder / "checkpoint-4")
+
+    trainer = make_trainer(folder, pipeline, call_on("on_pre_optimizer_step", save), save_strategy="no")
+    assert torch.equal(train(trainer), train_uninterrupted(pipeline))
+    assert find_checkpoint(folder) == str(folder / "checkpoint-5")
+    assert torch.equal(train(make_trainer(folder, pipeline), True), train_uninterrupted(pipeline))
+
+
+def check_an_interrupted_overwrite_is_skipped_and_logged(folder):
+    class Interrupted(transformers.Trainer):
+        def _save_optimizer_and_scheduler(self, output_dir):
+            raise InterruptedError
+
+    train(make_trainer(folder, "sqrt8"))
+    for _ in range(2):  # a second marker must not vouch for the files of the first attempt
+        with suppress(InterruptedError):
+            make_trainer(folder, "sqrt8", trainer_class=Interrupted, save_steps=8, learning_rate=0.1).train()
+        with record_logs() as lines:
+            assert find_checkpoint(folder) == str(folder / "checkpoint-4")
+        assert len(lines) == 1
+        assert f"skipping {folder}/checkpoint-8: its save was interrupted" in lines[0]
+    train(make_trainer(folder, "sqrt8"), True)
+    with record_logs() as lines:
+        assert find_checkpoint(folder) == str(folder / "checkpoint-8")
+    assert not lines
+
+
+@cases(disks=("shared", "separate"), stop=("at the last step", "after an evaluation"))
+def check_training_ends_with_the_best_model(folder, disks, stop):
+    """The highest loss counts as best, so that the best checkpoint is the first. A delayed round is in flight."""
+    options = {"eval_strategy": "epoch", "save_strategy": "epoch", "max_steps": 12 if "last" in stop else 30}
+    options |= {"load_best_model_at_end": True, "greater_is_better": True}
+    sync = SyncCallback("recipes.streaming_diloco(5, fragments=1, delay=3)")
+    with use_disks(folder, disks):
+        trainer = make_trainer("out", sync, transformers.EarlyStoppingCallback(1), **options)
+        final = train(trainer)
+        assert trainer.state.global_step == 12
+        best = gather(Path("out/checkpoint-6/model.safetensors").resolve())[0]
+    net = Net()
+    net.load_state_dict(load_file(best))
+    assert torch.equal(final, flatten(net))
+
+
+# Lightning ----------------------------------------------------------------------------------------------------------
+
+
+@cases(disks=("shared", "separate"))
+def check_lightning_resumes_from_the_merged_folders_of_its_ranks(folder, disks):
+    class Report(pl.Callback):
+        """Saves as Ray Train's callback does."""
+
+        def on_train_epoch_end(self, trainer, module):
+            own = Path(f"rank{rank()}")
+            own.mkdir()
+            trainer.save_checkpoint(own / "run.ckpt")
+            shutil.copytree(own, folder / f"merged{trainer.current_epoch}", dirs_exist_ok=True)
+            shutil.rmtree(own)
+            dist.barrier()
+
+    with use_disks(folder, disks):
+        expected = fit_weights(lightning.SyncCallback(DILOCO, gather=False), Report())
+        assert not list(Path().iterdir())
+        resumed = fit_weights(lightning.SyncCallback(DILOCO, gather=False), checkpoint=folder / "merged0" / "run.ckpt")
+    assert torch.equal(resumed, expected)
+
+
+@cases(disks=("shared", "separate"), fails=in_turn([True, False]))
+def check_a_background_save_keeps_the_state_until_its_file_is_replaced(folder, disks, fails):
+    has_ended = threading.Event()
+
+    class SlowDisk(TorchCheckpointIO):
+        def save_checkpoint(self, checkpoint, *args, **kwargs):
+            if checkpoint["epoch"] > 0:
+                has_ended.wait(60)
+            if checkpoint["epoch"] > 0 and fails:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            super().save_checkpoint(checkpoint, *args, **kwargs)
+
+    class Saver(pl.Callback):
+        def on_train_epoch_end(self, trainer, module):
+            trainer.save_checkpoint("out/last.ckpt")
+
+        def on_train_end(self, trainer, module):
+            has_ended.set()
+
+    with use_disks(folder, disks):
+        saver, plugins = Saver(), [AsyncCheckpointIO(SlowDisk())]
+        with suppress(OSError):
+            fit(lightning.SyncCallback("int8", gather=False), saver, plugins=plugins, max_epochs=3, waits=False)
+        dist.barrier()
+        steps = gather(sorted(path.name for path in Path("out/last.ckpt.ptcollect").iterdir()))
+        assert all("step-4" in each for each in steps) if fails else steps[0] == ["step-12"]
+        if disks == "separate" and rank() == 1:
+            shutil.copy(folder / "disk0/out/last.ckpt", "out")
+        resumed = fit_weights(lightning.SyncCallback("int8", gather=False), checkpoint="out/last.ckpt", max_epochs=4)
+        assert torch.equal(resumed, fit_weights(lightning.SyncCallback("int8"), max_epochs=4))
+
+
+def fit_again(folder, between):
+    """Return the weights before and after a second fit at a rate of 0, in which only the outer momentum acts."""
+    saver = ModelCheckpoint(folder, "{step}", save_top_k=-1)
+    trainer = fit(lightning.SyncCallback(DILOCO), saver, max_epochs=3)
+    module, batches = trainer.lightning_module, torch.stack([make_batch(step) for step in range(4)])
+    between(trainer, module, batches)
+    before, module.rate, trainer.fit_loop.max_epochs = flatten(module), 0.0, 6
+    trainer.fit(module, batches)
+    return before, flatten(module)
+
+
+def check_a_second_fit_starts_from_the_weights_that_lightning_has_loaded(folder):
+    def load(step):
+        return lambda trainer, module, batches: trainer.validate(module, batches, folder / f"step={step}.ckpt", False)
+
+    last, continued = fit_again(folder, lambda *_: None)
+    assert not torch.equal(last, continued)
+    assert torch.equal(fit_again(folder / "same", load(12))[1], continued), "the same weights keep their momentum"
+    loaded, final = fit_again(folder / "earlier", load(4))
+    assert not torch.equal(loaded, last)
+    assert torch.equal(final, loaded)
+
+
+def check_a_second_fit_warns_of_weights_that_lightning_has_not_loaded(folder):
+    with record_warnings("other weights were loaded since the previous fit.* This is harmless if") as caught:
+        fit_again(folder, lambda trainer, module, _: module.net.load_state_dict(Net().state_dict()))
+    assert len(caught) == 1
+
+
+def check_lightning_says_how_to_switch_pipelines(folder):
+    fit(lightning.SyncCallback("int8"), ModelCheckpoint(folder, "{step}"), max_epochs=1)
+    advice = r'delete checkpoint\["callbacks"\]\["SyncCallback"\] in the module\'s on_load_checkpoint'
+    with pytest.raises(pc.PipelineError, match=advice):
+        fit(lightning.SyncCallback("sqrt8"), checkpoint=folder / "step=4.ckpt")
+
+    def follow_advice(checkpoint):
+        del checkpoint["callbacks"]["SyncCallback"]
+
+    assert fit(lightning.SyncCallback("sqrt8"), checkpoint=folder / "step=4.ckpt", edit=follow_advice).global_step == 8
+
+
+# accelerate ---------------------------------------------------------------------------------------------------------
+
+
+def save_run(pipeline, folder, steps):
+    run = Run(pipeline)
+    run.train(0, steps)
+    run.accelerator.save_state(str(folder))
+    dist.barrier()
+    return run
+
+
+def check_old_state_beside_newer_weights_is_reported(folder):
+    save_run("diloco", folder, 4)
+    save_run("off", folder, 9)
+    with record_warnings(f"{OTHER_MODEL}.* delete the folder {folder}/ptcollect on all machines") as caught:
+        Run("diloco").accelerator.load_state(str(folder))
+    assert len(caught) == 1
+
+
+def check_a_stateless_save_removes_the_old_state(folder):
+    save_run("diloco", folder, 4)
+    with pytest.raises(pc.PipelineError, match=f"To switch pipelines, delete the folder {folder}/ptcollect"):
+        Run("sqrt8").accelerator.load_state(str(folder))
+    dist.barrier()
+    expected, resumed = flatten(save_run("sqrt8", folder, 9).net), Run("diloco")
+    resumed.accelerator.load_state(str(folder))
+    assert torch.equal(flatten(resumed.net), expected)
+
+
+@cases(pipeline=("sqrt8", *PIPELINES))
+def check_a_save_that_fails_before_accelerate_writes_keeps_the_old_state(folder, pipeline):
+    def fail(*_):
+        raise InterruptedError
+
+    saved = "int8" if pipeline == "sqrt8" else pipeline
+    expected, run = save_run(saved, folder, 4).train(4, 8), Run(pipeline)
+    run.train(0, 7)
+    run.accelerator.register_save_state_pre_hook(fail)
+    with suppress(InterruptedError):
+        run.accelerator.save_state(str(folder))
+    dist.barrier()
+    resumed = Run(saved)
+    resumed.accelerator.load_state(str(folder))
+    assert torch.equal(resumed.train(4, 8), expected)
+
+
+@cases(second=("sqrt8", "int8"))
+def check_two_handles_on_one_model_resume_exactly(folder, second):
+    alone = [dist.new_group([each]) for each in range(2)][rank()]
+
+    def build(registers):
+        run = Run("diloco")
+        pc.integrations.accelerate.attach(second, run.accelerator, run.model, group=alone)
+        if registers:
+            run.accelerator.register_for_checkpointing(run.handle)
+        return run
+
+    if second == "int8":
+        run = build(registers=False)
+        with record_warnings("load_state will refuse this checkpoint") as caught:
+            run.accelerator.save_state(str(folder / "refused"))
+        assert len(caught) == 1
+        dist.barrier()
+        with pytest.raises(pc.PipelineError, match=r"lacks that of attach.*diloco.* call accelerator.register_for_"):
+            run.accelerator.load_state(str(folder / "refused"))
+    run = build(registers=second == "int8")
+    assert not is_replicated(run.train(0, 4))
+    run.accelerator.save_state(str(folder))
+    dist.barrier()
+    resumed = build(registers=second == "int8")
+    resumed.accelerator.load_state(str(folder))
+    assert torch.equal(resumed.train(4, 8), run.train(4, 8))
+
+
+# Nodes that swap their ranks ----------------------------------------------------------------------------------------
+
+
+@cases(pipeline=PIPELINES, framework=("Trainer", "accelerate"))
+def check_nodes_that_swap_their_ranks_resume_from_their_own_disks(folder, pipeline, framework):
+    def copy_values(handle):
+        return flatten(handle.state), flatten(handle._arguments.model)
+
+    def run_trainer(checkpoint=None):
+        def record(step, _):
+            values[step] = copy_values(sync.handle)
+
+        sync, values = SyncCallback(PIPELINES[pipeline]), {}
+        train(make_trainer("out", sync, call_on("on_step_begin", record), save_on_each_node=True), checkpoint)
+        return values[4]
+
+    def run_accelerate(checkpoint=None):
+        run = Run(pipeline, save_on_each_node=True)
+        if checkpoint:
+            run.accelerator.load_state(checkpoint)
+        else:
+            run.train(0, 4)
+            run.accelerator.save_state("out/checkpoint-4")
+        return copy_values(run.handle)
+
+    run = run_trainer if framework == "Trainer" else run_accelerate
+    with use_disks(folder, "separate"), pytest.MonkeyPatch.context() as patch:
+        saved = gather(run())
+        patch.chdir(folder / f"disk{1 - rank()}")
+        resumed = run("out/checkpoint-4")
+    assert not all(map(torch.equal, *saved))
+    torch.testing.assert_close(resumed, saved[1 - rank()], rtol=0, atol=0)
