@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import torch
 from torch import Tensor
 
@@ -43,7 +41,7 @@ def round_rows(codec: Codec, rows: Tensor, out: Tensor) -> Tensor:
 
 @cache_by_codec
 def _resize_blocks(codec: Codec, block: int) -> Codec:
-    return replace(codec, block=block)  # type: ignore[call-arg]  # it is resizable
+    return codec._resize_blocks(block)
 
 
 def _round_flat(codec: Codec, rows: Tensor, out: Tensor) -> None:

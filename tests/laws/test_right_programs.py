@@ -92,6 +92,12 @@ ROWS = [
         marks=needs_torch("2.15", "finalize_backward"),
     ),
     Row(existing_jobs.copy_and_pickle_an_attached_model, ["is pickled as None"]),
+    Row(gradients.attach_to_a_second_container_of_the_same_parameters, ["its module was garbage collected"]),
+    Row(
+        pipelines.share_long_fixed_blocks_between_leaves,
+        ["too long to pad to"],
+        "This is harmless if the codec is meant for whole buckets",
+    ),
     Row(gradients.freeze_the_critic_after_its_step, [FROZEN_GRADIENT]),
     Row(
         gradients.freeze_the_critic_before_its_step,
@@ -254,6 +260,11 @@ ELSEWHERE = {
     "check_deepspeed": "deepspeed_engine/test_deepspeed.py::test_a_pipeline_replaces_the_all_reduce_of_zero_0",
     "in on_evaluate": "integrations/check_trainer_local_steps.py::"
     "check_weights_that_a_callback_swaps_back_after_evaluation",
+    "the checkpoint's model is not": "integrations/check_parts.py::"
+    "check_a_checkpoint_that_was_converted_to_bf16_resumes_without_a_warning",
+    "since the previous fit()": "integrations/check_parts.py::"
+    "check_a_second_fit_starts_from_the_weights_that_lightning_has_loaded",
+    "load_state will refuse": "integrations/check_parts.py::check_two_handles_on_one_model_resume_exactly",
     "when a CUDA graph is replayed": "cuda/test_graphs.py::test_training_with_replays_equals_eager_training",
     "ignores that the GPUs are in": "gpu/test_shard_nodes.py::test_a_non_hierarchical_reducer_on_two_nodes_warns_once",
     "launches every message": "gpu/test_average.py::"
@@ -265,6 +276,7 @@ ELSEWHERE = {
 
 EVENTS = [
     "report_fresh_state",
+    "find_checkpoint",
     "That worker cannot join the run",
     "resuming without the",
     "attempts in a row have failed",

@@ -3,7 +3,7 @@
 import random
 import time
 import warnings
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from unittest import mock
 
 import cloudpickle
@@ -410,6 +410,25 @@ def test_a_codec_may_keep_statistics_on_one_rank(rank, n):
     means = build_mean(codec)([torch.full((70,), 2.0 + rank), torch.full((3,), 7.0 + rank)])
     torch.testing.assert_close(means, [torch.full((70,), 2.5), torch.full((3,), 7.5)])
     assert (7.0 in codec.peaks) == (rank == 0)
+
+
+@on_ranks(2, log=(list, dict), logging_ranks=((), (0,), (0, 1)))
+def test_a_log_that_is_declared_to_be_no_option_leaves_the_blocks_resizable(rank, n, log, logging_ranks):
+    @dataclass(frozen=True, repr=False)
+    class logged(by_largest):
+        scale_shared_by = "block"
+        block: int = 1 << 17
+        peaks: object = field(default_factory=log, init=False, compare=False)
+
+        def quantised(self, rows):
+            if rank in logging_ranks and log is list:
+                self.peaks.append(float(rows.abs().max()))
+            return super().quantised(rows)
+
+    codec = logged()
+    means = build_mean(codec)([torch.full((70,), 2.0 + rank), torch.full((3,), 1e-4 * (1 + rank))])
+    torch.testing.assert_close(means, [torch.full((70,), 2.5), torch.full((3,), 1.5e-4)], rtol=0.01, atol=0)
+    assert (2.0 + rank in codec.peaks) == (rank in logging_ranks and log is list)
 
 
 def test_a_codec_without_noise_is_tried_only_once_for_its_spread():

@@ -1,5 +1,6 @@
 """Right programs that freeze parameters, discard gradients or keep a gradient pipeline's state in unusual ways."""
 
+import gc
 from contextlib import nullcontext
 from datetime import timedelta
 from unittest import mock
@@ -268,3 +269,14 @@ def save_while_one_rank_is_late(rank, n):
     with mock.patch.multiple(transfer, _PATIENCE=0.05, warn_caller=remind) if rank == 0 else nullcontext():
         handle.load_state_dict(handle.state_dict())
     assert_close(train(ddp, optimizer, STEPS[2:]), train(*_start(FEEDBACK)), atol=0)
+
+
+def attach_to_a_second_container_of_the_same_parameters(rank, n):
+    first = nn.Linear(2, 1, bias=False)
+    weight = first.weight
+    pc.attach(MEAN, first)
+    del first
+    gc.collect()
+    pc.attach(MEAN, nn.ParameterList([weight]))
+    (weight * (1.0 + rank)).sum().backward()
+    assert weight.grad.tolist() == [[(n + 1) / 2] * 2]

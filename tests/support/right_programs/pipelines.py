@@ -244,3 +244,17 @@ def average_along_each_dim_of_a_mesh(rank, n):
 def average_again_after_a_map(rank, n):
     means = pc.chain(pc.average(), pc.stateless(lambda tree: {"x": (tree["x"] - rank).square()}), pc.average())
     assert means({"x": torch.tensor(float(rank))})["x"] == 0.25  # the variance of 0 and 1
+
+
+def share_long_fixed_blocks_between_leaves(rank, n):
+    @dataclass(frozen=True, repr=False)
+    class logged(by_largest):
+        scale_shared_by = "block"
+
+        def __post_init__(self):
+            vars(self)["peaks"] = []
+
+    codec = logged(1 << 17)
+    grads = [torch.full((5,), 1.0 + rank), torch.full((3,), 1.0 + rank)]
+    means = pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg())(grads)
+    torch.testing.assert_close(torch.cat(means), torch.full((8,), (n + 1) / 2))
