@@ -1,13 +1,16 @@
 """Tests that the models of finished trials are freed without ``remove()``, and of what that costs."""
 
 import copy
+import gc
+import io
 import os
 import pickle
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from unittest import mock
 
 import cloudpickle
+import pytest
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -205,3 +208,40 @@ def test_remove_accepts_a_lazy_module_that_was_added_after_attach(rank, n):
     model.add_module("head", nn.LazyLinear(2))
     handle.remove()
     assert model not in earlier_models._models.values()
+
+
+def nest_in_containers(params):
+    return nn.ModuleList([nn.ParameterDict({"x": params[0]})])
+
+
+@on_ranks(2, container=(nn.ParameterList, nest_in_containers))
+def test_parameters_in_a_dropped_container_stay_attached_until_they_are_dropped(rank, n, container):
+    with count_collections():
+        param = nn.Parameter(torch.zeros(3))
+        handle = weakref.ref(pc.attach("dense", container([param])))
+        gc.collect()
+        (param * (1.0 + rank)).sum().backward()
+        assert param.grad.tolist() == [1.5] * 3
+
+        torch.save({"x": param}, file := io.BytesIO())
+        assert b"ptcollect." not in file.getvalue()
+        assert torch.equal(torch.load(io.BytesIO(file.getvalue()), weights_only=True)["x"], param)
+        del param
+        gc.collect()
+        assert handle() is None
+
+
+@on_ranks(2, kind=("stateless", "diloco"), is_removed=(False, True))
+def test_parameters_that_outlive_their_module_warn_unless_it_was_removed(rank, n, kind, is_removed):
+    with count_collections():
+        model, optimizer = build()
+        params, handle = dict(model.named_parameters()), pc.attach(PIPELINES[kind], model, optimizer)
+        if is_removed:
+            handle.remove()
+        del model, handle, optimizer
+        gc.collect()
+    template = build()[0]
+    with nullcontext() if is_removed else pytest.warns(RuntimeWarning, match="its module was garbage collected"):
+        torch.func.functional_call(template, params, torch.ones(8)).sum().backward()
+    torch.func.functional_call(template, params, torch.ones(8)).sum().backward()  # it warns only once
+    assert params["1.bias"].grad.tolist() == [2.0] * 8

@@ -27,7 +27,6 @@ TABLES = ["user", "item"]
 def silence_torchrec():
     logging.disable(logging.WARNING)  # advice for its planner
     warnings.filterwarnings("ignore", category=FutureWarning, module="torchrec")
-    warnings.filterwarnings("ignore", "Please use DTensor instead", FutureWarning)  # on reading a table's `grad`
 
 
 def select_dense(model):

@@ -150,7 +150,9 @@ class Guard(StepListener):
                 "pipeline adds traffic instead of saving it. Remove the loop's all-reduce of the gradients, and its "
                 "division by the world size. This is harmless if they are other values, such as an optimizer's updates",
             )
-        suspects = {id(param) for param in list_parameters(optimizer) if param.grad is not None}
+        # torchrec's optimizers also list ShardedTensors, which warn if their `grad` is read.
+        params = [param for param in list_parameters(optimizer) if type(param).__name__ != "ShardedTensor"]
+        suspects = {id(param) for param in params if param.grad is not None}
         suspects.difference_update(self._covered)
         if not suspects or self._reported >= {"uncovered", "ignored"}:
             return
