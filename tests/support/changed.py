@@ -25,6 +25,7 @@ OWN_TARGETS = {
     "tests/cuda": "test-cuda",
     "tests/deepspeed_engine": "test-deepspeed",
     "tests/lora": "test-lora",
+    "tests/ray_train": "test-ray",
     "tests/tools": "test-tools",
     "tests/triton_kernels": "test-triton test-machine-code",
 }

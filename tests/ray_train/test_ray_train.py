@@ -1,0 +1,51 @@
+"""Tests examples/ray_train.py on real Ray, on two nodes with separate disks. `make test-ray` runs this.
+
+PTCOLLECT_RAY_MODEL may name the folder of a pretrained model, in place of a tiny one.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import ROOT
+from tests.support.platforms import needs_namespaces
+
+DILOCO = "recipes.diloco(3)"
+
+
+def save_tiny_model(folder):
+    import tokenizers
+    import transformers
+
+    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({each: index for index, each in enumerate(alphabet)}, []))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    config = transformers.GPT2Config(vocab_size=256, n_embd=16, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+    transformers.GPT2LMHeadModel(config).save_pretrained(folder)
+    return folder
+
+
+@needs_namespaces
+@pytest.mark.timeout(1500)
+def test_a_job_whose_worker_is_killed_ends_with_the_weights_of_an_uninterrupted_one(tmp_path):
+    pytest.importorskip("ray", reason="needs Ray, which `make test-ray` installs if it has a wheel for this Python")
+    model = os.environ.get("PTCOLLECT_RAY_MODEL") or save_tiny_model(tmp_path)
+    here = Path(__file__).parent
+    paths = os.pathsep.join([str(ROOT), str(ROOT / "examples"), *map(os.path.abspath, sys.path)])
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # the paths of Ray's sockets must be short
+        job = [sys.executable, here / "restarted_job.py", folder, model, "sqrt8", DILOCO]
+        command = ["bash", here / "cluster.sh", sys.executable, folder, *job]
+        subprocess.run(command, check=True, env=os.environ | {"PYTHONPATH": paths})
+        outcomes = json.loads(Path(folder, "outcomes.json").read_text())
+    for outcome in outcomes.values():
+        assert outcome["disks"] == 2
+        assert outcome["first_steps"] == [0, 0, 4, 4]
+        assert outcome["distance"] == 0 < outcome["change"]
+    assert outcomes["sqrt8"]["parts"] == []
+    assert outcomes[DILOCO]["parts"] == ["group0-rank0-of-2.pt", "group0-rank1-of-2.pt"]
