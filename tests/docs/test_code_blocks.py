@@ -69,7 +69,7 @@ RUN_ELSEWHERE = {
     "README.md": ("docs/test_front_pages.py", 5),
     "quickstart.md": ("docs/test_quickstart.py", 1),
     "elastic.md": ("elastic/test_guide.py", 4),
-    "jobs.md": ("docs/test_jobs.py", 6),  # the first three in integrations/check_page.py
+    "jobs.md": ("docs/test_jobs.py", 7),  # the first three in integrations/check_page.py
     "gpu.md": ("cuda/test_graph_guide.py", 1),
     "meshes.md": ("lora/test_lora.py", 2),  # the second in examples/test_sharded_optimizer.py
 }

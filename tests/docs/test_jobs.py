@@ -17,5 +17,10 @@ def test_the_page_shows_the_whole_example_and_its_command(name):
     assert docstring.splitlines()[-1] in blocks
 
 
+def test_the_page_shows_the_whole_plugin_for_axolotl():
+    *_, code = (ROOT / "examples" / "axolotl_plugin.py").read_text(encoding="utf-8").split('"""')
+    assert code.strip() in [block.text.strip() for block in read_blocks(DOCS / "jobs.md", "py")]
+
+
 def test_the_page_and_the_plugin_give_the_same_options_for_verl():
     assert (ROOT / "examples" / "verl_plugin.py").read_text(encoding="utf-8").split("\n\n")[1].split() == VERL_OPTIONS
