@@ -45,7 +45,8 @@ def check_pipeline(
 
     A custom codec is first run alone. The check names one that returns scales of the wrong shape, changes its input,
     gives codes that do not fit its bits, fails on a short last block or an empty part, or is harmed by the padding
-    that it declares. A fault that only some models meet is a `RuntimeWarning`.
+    that it declares. Codes that do not fit, and other faults that only some models meet, are a `RuntimeWarning`, so
+    run your tests with ``-W error::RuntimeWarning``.
 
     Args:
         pipeline: a complete pipeline or its text, with the custom stage or codec where you will use it.
