@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 
 import ptcollect as pc
 from benchmarks.harness.tiny_model import write_model, write_text
@@ -120,6 +121,17 @@ def run_balance() -> None:
     Path("balance.json").write_text(json.dumps(errors))
 
 
+def run_overlap_accumulation() -> None:
+    """Train to the end, and then again from the checkpoint of step 4."""
+    program = shutil.copy(EXAMPLES / "overlap_accumulation.py", ".")
+    options = "text.txt --early 1 --micro-batches 2 --freeze-embeddings --output overlap"
+    for name in ("whole", "resumed"):
+        sys.argv = [program, *TINY.split(), *options.split()]
+        with Path(f"overlap-{name}.log").open("w") as log, contextlib.redirect_stdout(log):
+            runpy.run_path(program, run_name="__main__")
+        Path("overlap/model.safetensors").rename(f"overlap-{name}.safetensors")
+
+
 def run_cases() -> None:
     gc.set_threshold(50_000)
     example = runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
@@ -143,6 +155,7 @@ def run_cases() -> None:
     run_nodes("whole", DILOCO, 2)
     run_nodes("resumed", DILOCO, 2, is_interrupted=True)
     run_nodes("resumed", DILOCO, 2)
+    run_overlap_accumulation()
     run_update_error()  # last, because a process cannot fork safely after backward
     run_balance()
 
@@ -158,6 +171,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def read_weights(output: Path) -> bytes:
     assert (output / "tokenizer.json").exists(), output.with_suffix(".log").read_text()
     return (output / "model.safetensors").read_bytes()
+
+
+def test_overlap_accumulation_resumes_exactly_and_trains_all_but_the_frozen_embeddings(folder: Path) -> None:
+    assert re.findall(r"step (\d):", (folder / "overlap-resumed.log").read_text()) == ["5", "6"]
+    files = ("model/model", "overlap-whole", "overlap-resumed")
+    initial, whole, resumed = (load_file(folder / f"{name}.safetensors") for name in files)
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+    assert [name for name in initial if torch.equal(whole[name], initial[name])] == ["transformer.wte.weight"]
 
 
 def test_a_run_resumed_with_more_steps_reports_its_new_final_loss(folder: Path) -> None:
