@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import OrderedDict
-from inspect import getattr_static
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
 
 _HANDLES = "_ptcollect_handles"
+_CONTAINERS = (nn.ParameterList, nn.ParameterDict, nn.ModuleList, nn.ModuleDict)
 
 
 class _Handles(list[object]):
@@ -21,14 +24,26 @@ class _Handles(list[object]):
 def list_holders(model: nn.Module) -> list[nn.Module | Tensor]:
     """Return the objects that keep the handle of `model` alive: itself, and the modules that own its parameters.
 
-    If no module has a ``forward``, as in a ``ParameterList``, the program can use only the parameters, so they hold it
-    too. Those of other models must not: DDP's reducer or a stored activation refers to them from C++, which would hide
-    the cycle from the garbage collector.
+    If `model` consists of torch's containers, such as a ``ParameterList``, the program uses only its parameters, so
+    they hold it too. Those of other models must not: DDP's reducer or a stored activation refers to them from C++,
+    which would hide the cycle from the garbage collector.
     """
     modules = list(model.modules())
     owners = [each for each in modules if each is model or next(each.parameters(recurse=False), None) is not None]
-    can_run = any(getattr_static(each, "forward", None) is not nn.Module.forward for each in modules)
-    return [*owners] if can_run else [*owners, *model.parameters()]
+    is_container = all(type(each) in _CONTAINERS for each in modules)
+    return [*owners, *model.parameters()] if is_container else [*owners]
+
+
+@contextmanager
+def suspend_holds(params: Iterable[Tensor]) -> Iterator[None]:
+    """Let a garbage collection free the handles that only `params` hold, because a new handle takes them over."""
+    held = [(param, list(map(weakref.ref, vars(param).pop(_HANDLES)))) for param in params if _HANDLES in vars(param)]
+    try:
+        yield
+    finally:
+        for param, references in held:
+            for handle in filter(None, (reference() for reference in references)):
+                hold_handle(param, handle)
 
 
 def hold_handle(holder: nn.Module | Tensor, handle: object) -> None:

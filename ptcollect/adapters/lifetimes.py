@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import UninitializedParameter
 
+from ptcollect.adapters.holders import suspend_holds
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
 _MIN_PARAMETERS = 1 << 24  # of a removed model that is worth a collection
@@ -34,7 +35,8 @@ class EarlierModels:
         A forward pass since the last call marks a new trial, even if it ran out of memory before the first step.
         """
         if self._is_new_beside_others(model) and self._nodes_at_attach != count_autograd_nodes():
-            gc.collect()
+            with suspend_holds(model.parameters()):
+                gc.collect()
 
     def add(self, model: nn.Module) -> bool:
         """Record that `model` is attached, and return whether `collect_in_first_step` should be called."""

@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from accelerate import Accelerator
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.checkpoint import PerRank
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.binding import MetricsLog
@@ -92,7 +94,7 @@ class AcceleratorHooks:
         """Return a message if a handle has state that another handle of its model keeps out of checkpoints."""
         owners = self._select_checkpointed(handles)
         models = {(self._entries[number].name, self._entries[number].trial) for number in owners}
-        registered = self._accelerator._custom_objects
+        registered = [x._handle if isinstance(x, PerRank) else x for x in self._accelerator._custom_objects]
         for number, handle in handles.items():
             entry = self._entries[number]
             is_saved = number in owners or any(each is handle for each in registered)
@@ -122,7 +124,10 @@ class AcceleratorHooks:
     def _save_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if problem := self._explain_unsaved(self._list_handles()):
             warn_caller(f"ptcollect: load_state will refuse this checkpoint, because {problem}", RuntimeWarning)
-        actions = self._after_save = []
+        # A subclass may upload the folder before its own method returns.
+        is_plain = getattr(method, "__func__", None) is Accelerator.save_state
+        actions: list[Callable[[], None]] = []
+        self._after_save = actions if is_plain else None
         try:
             result = method(*args, **kwargs)
         finally:

@@ -144,7 +144,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         if trainer.ckpt_path:
             self._resume(handle, trainer)
         elif previous is not None:
-            self._continue_run(handle, previous)
+            self._continue_run(handle, previous, trainer)
         self._final_sample, self._has_loaded_weights = {}, False
         self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
         self._metrics = MetricsLog(handle, self._step)
@@ -198,18 +198,19 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
                     f"checkpoint. To resume with a fresh state, {how_to_skip}"
                 )
 
-    def _continue_run(self, handle: Attachment, previous: Attachment) -> None:
+    def _continue_run(self, handle: Attachment, previous: Attachment, trainer: Any) -> None:
         """Take over the state of the previous ``fit()``, unless Lightning has loaded other weights since."""
         sample = sample_weights(handle._claim.parameters, self._final_sample)
         has_changed = lies_outside(sample, [dict(self._final_sample)])
-        if self._has_loaded_weights and runs_on_weights(handle.pipeline):
-            is_alone = handle.slot.ranks == 1
-            if any([has_changed] if is_alone else gather_objects(has_changed)):
-                return
+        starts_anew = has_changed and self._has_loaded_weights
+        if runs_on_weights(handle.pipeline) and trainer.world_size > 1:
+            starts_anew = any(gather_objects(starts_anew))
+        if starts_anew:
+            return
         handle.load_state_dict(previous.read_whole_state())
         if has_changed:
             warn_caller(
-                "ptcollect: other weights were loaded since the previous fit(), and the next round treats that change "
+                "ptcollect: the weights have changed since the previous fit(), and the next round treats that change "
                 "as training, so it may overshoot them; set the SyncCallback's handle to None before fit(). This is "
                 "harmless if your own loop has trained them",
                 RuntimeWarning,

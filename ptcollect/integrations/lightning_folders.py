@@ -5,7 +5,6 @@ Each save has a subfolder for its step. The older ones are removed once the file
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -63,7 +62,7 @@ def _choose_folder(trainer: Any, filepath: Any, current: str) -> str:
         files.makedirs(f"{root}/{current}", exist_ok=True)
     first = trainer.strategy.broadcast(filepath)
     files, root = open_folder(name_folder(first))
-    own_directory = Path(os.fspath(filepath)).parent
+    own_directory = Path(filepath or first).parent  # Lightning ignores the other ranks' paths, so they may be None
     if own_directory.is_dir() and not files.exists(f"{root}/{current}"):
         return name_folder(own_directory / Path(first).name)
     return name_folder(first)

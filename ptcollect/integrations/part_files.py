@@ -16,6 +16,7 @@ from ptcollect.foundation.state.slots import Slot
 
 SUBFOLDER = "ptcollect"
 """Where the state is, inside a framework's checkpoint folder."""
+DRAFT_SUFFIX = ".new"
 
 _NAME = re.compile(r"group(\d+)-rank(\d+)-of-(\d+)\.pt")
 
@@ -61,11 +62,11 @@ def write_draft(handle: Attachment, folder: str | Path, prefix: str = "") -> str
     path = f"{root}/{prefix}{make_key(handle.slot).name}"
     try:
         files.makedirs(root, exist_ok=True)
-        with files.open(f"{path}.tmp", "wb") as file:
+        with files.open(path + DRAFT_SUFFIX, "wb") as file:
             torch.save(state, file)
     except (OSError, RuntimeError) as error:
         raise _explain_failed_write(path, error) from error
-    return f"{path}.tmp"
+    return path + DRAFT_SUFFIX
 
 
 def commit_draft(draft: str, slot: Slot, folder: str | Path) -> None:

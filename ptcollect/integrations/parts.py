@@ -17,12 +17,14 @@ from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slices import count_saved_twins
 from ptcollect.foundation.state.slots import Slot, merge_parts
 from ptcollect.integrations.moved_parts import Disk, assign_saved_ranks, describe_disk, move_entries
-from ptcollect.integrations.part_files import PartKey, list_parts, open_folder, save_part
+from ptcollect.integrations.part_files import DRAFT_SUFFIX, PartKey, list_parts, open_folder, save_part
 from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
 __all__ = ["gather_objects", "load_parts", "save_part"]
 
 T = TypeVar("T")
+
+_FRAMEWORK_FILES = ("model*.safetensors", "pytorch_model*", "optimizer*", "random_states_*")  # of accelerate
 
 
 class _Report(NamedTuple):
@@ -116,7 +118,7 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
         key = unread.pop(0)
         path = f"{root}/{key.name}"
         if isinstance(folder, Path) and _is_outdated(Path(path)):
-            problem = f"{path} is older than the files beside its folder, because a save was interrupted"
+            problem = f"a save was interrupted before it could replace {path} with {key.name}{DRAFT_SUFFIX}"
             return {}, _Report(slot.group, {}, f"{problem}; resume from an earlier checkpoint")
         try:
             with files.open(path, "rb") as file:
@@ -141,10 +143,10 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
 
 def _is_outdated(part: Path) -> bool:
     """Return whether a save began to overwrite the checkpoint, and ended before its draft replaced `part`."""
-    draft = part.with_name(f"{part.name}.tmp")
+    draft = part.with_name(part.name + DRAFT_SUFFIX)
     if not draft.exists():
         return False
-    times = [path.stat().st_mtime_ns for path in part.parent.parent.iterdir() if path.is_file()]
+    times = [path.stat().st_mtime_ns for pattern in _FRAMEWORK_FILES for path in part.parent.parent.glob(pattern)]
     return max(times, default=0) >= draft.stat().st_mtime_ns
 
 

@@ -33,7 +33,8 @@ class Settings:
             for number, group in enumerate(optimizer.param_groups):
                 values |= {SettingKey(index, number, key): group[key] for key in group.keys() - state_keys}
         for name, scheduler in schedulers.items():
-            values |= {SettingKey(name, 0, key): value for key, value in scheduler.state_dict().items()}
+            if isinstance(state := scheduler.state_dict(), dict):
+                values |= {SettingKey(name, 0, key): value for key, value in state.items()}
         self._values = values
         self.texts = {place: text for place, value in values.items() if (text := _describe(value))}
         """The values in a form that ranks can exchange and compare."""
@@ -55,7 +56,7 @@ def _list_state_keys(optimizer: Any) -> set[str]:
     constructors = [vars(kind)["__init__"] for kind in type(optimizer).__mro__[:-1] if "__init__" in vars(kind)]
     arguments = {name for each in constructors for name in inspect.signature(each).parameters}
     options = arguments | {"lr", "weight_decay", "betas"}  # also if a wrapper takes them as **kwargs
-    return (set(getattr(optimizer, "defaults", ())) - options) | {"params", "param_names"}
+    return (set(getattr(optimizer, "defaults", None) or ()) - options) | {"params", "param_names"}
 
 
 def _describe(value: object) -> str:

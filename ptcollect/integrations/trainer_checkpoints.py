@@ -11,8 +11,11 @@ import logging
 import os
 import re
 import zipfile
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
 
 from ptcollect.integrations.parts import gather_objects
 
@@ -54,10 +57,15 @@ def place_marker(folder: Path, rank: int) -> None:
             os.utime(marker, ns=(newest + 1, newest + 1))
 
 
-def remove_markers(folder: Path, rank: int, ranks: int) -> None:
-    """Remove the marker of `rank`, and those that a larger world than `ranks` has left."""
+def list_all_markers(output_dir: str | Path) -> frozenset[Path]:
+    """Return the markers of all checkpoints in `output_dir`."""
+    return frozenset(_list_markers(Path(output_dir, "checkpoint-*")))
+
+
+def remove_markers(folder: Path, rank: int, leftovers: Collection[Path]) -> None:
+    """Remove the marker of `rank` for `folder`, and any other that is among the `leftovers` of earlier runs."""
     for marker in _list_markers(folder):
-        if _read_rank(marker) == rank or _read_rank(marker) >= ranks:
+        if _read_rank(marker) == rank or marker in leftovers:
             marker.unlink(missing_ok=True)
 
 
@@ -96,7 +104,9 @@ def _was_interrupted(folder: Path, marker: Path) -> bool:
         has_ended = all(path.stat().st_mtime_ns >= start for path in last_files)
     except FileNotFoundError:
         return True
-    return not all(map(_is_whole, last_files)) or (has_begun and not has_ended)
+    archives = [path for pattern in ("*.pt", "*.pth", "*.safetensors") for path in folder.glob(pattern)]
+    are_whole = all(map(_is_whole, [*last_files, *archives]))  # a copy may have lost the times
+    return not are_whole or (has_begun and not has_ended)
 
 
 def _find_newest_time(folder: Path) -> int:
@@ -104,10 +114,13 @@ def _find_newest_time(folder: Path) -> int:
 
 
 def _is_whole(file: Path) -> bool:
-    if file.name != _STATE_FILE:
-        return zipfile.is_zipfile(file)  # torch.save writes the index of its archive last
     try:
-        json.loads(file.read_bytes())
-    except ValueError:
+        if file.suffix == ".json":
+            json.loads(file.read_bytes())
+        elif file.suffix == ".safetensors":
+            safe_open(file, "pt")  # it compares the header with the size
+        else:
+            return zipfile.is_zipfile(file)  # torch.save writes the index of its archive last
+    except (OSError, SafetensorError, ValueError):
         return False
     return True

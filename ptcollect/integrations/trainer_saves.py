@@ -11,7 +11,8 @@ method, in two of its steps:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import copy
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -32,14 +33,24 @@ class TrainerSave:
         handle: the attached pipeline.
         trainer: the Trainer that saves.
         folder: where the Trainer's own method would save.
+        old_markers: those that earlier runs have left, perhaps under another rank or world size.
         is_scheduled: whether the Trainer's schedule has made all ranks save.
         is_requested: whether the training loop saves because ``control.should_save`` is set on this rank.
     """
 
     def __init__(
-        self, handle: Attachment, trainer: Any, folder: Path, *, is_scheduled: bool, is_requested: bool
+        self,
+        handle: Attachment,
+        trainer: Any,
+        folder: Path,
+        old_markers: Collection[Path],
+        *,
+        is_scheduled: bool,
+        is_requested: bool,
     ) -> None:
-        self._handle, self._trainer, self._folder, self._args = handle, trainer, folder, trainer.args
+        self._handle, self._trainer, self._folder = handle, trainer, folder
+        self._args = copy.copy(trainer.args)  # a subclass may change them during the save, also on one rank alone
+        self._old_markers = old_markers if self._args.should_save else ()
         self._is_joint, self._is_requested = is_scheduled, is_requested
         self._has_part = has_state(handle.pipeline) and not self._args.save_only_model
         self._draft: str | None = None
@@ -98,13 +109,13 @@ class TrainerSave:
             return
         self._filled_folders.add(folder)
         draft, self._draft = self._draft, None
-        if draft is None:  # a subclass saves to a second folder
+        if draft is None or not Path(draft).exists():  # a second folder, or a signal handler's save has taken it
             save_part(self._handle, folder / SUBFOLDER)
         else:
             commit_draft(draft, self._handle.slot, folder / SUBFOLDER)
 
     def _remove_markers(self) -> None:
-        remove_markers(self._folder, self._args.process_index, self._args.world_size)
+        remove_markers(self._folder, self._args.process_index, self._old_markers)
 
     def _count_barriers(self) -> int:
         """Return how often all ranks wait in this save."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -22,8 +23,9 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
+from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state, resume
-from ptcollect.integrations.trainer_checkpoints import find_checkpoint
+from ptcollect.integrations.trainer_checkpoints import find_checkpoint, list_all_markers
 from ptcollect.integrations.trainer_saves import TrainerSave, save_weights_on_each_node, tolerate_shared_sentinel
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
@@ -41,8 +43,8 @@ class SyncCallback(TrainerCallback):
     When training ends, all ranks have the same model. With a parameter pipeline it turns off
     ``average_tokens_across_devices``, whose collective would make local steps wait.
 
-    ``enable_jit_checkpoint`` saves when the running step has ended. Any other save within a step is written at once;
-    if the pipeline has state, it is repeated when the step has ended, because only that one resumes exactly.
+    ``enable_jit_checkpoint`` saves when the running step has ended. If the pipeline has state, so does any other save
+    that is requested during the optimizer's step, unless ``train()`` has raised.
     A checkpoint that was written without the callback
     starts a fresh state, if it lies in a folder that the callback has not used.
 
@@ -89,6 +91,7 @@ class SyncCallback(TrainerCallback):
             schedulers=[trainer.lr_scheduler],
             is_accumulating=lambda: not accelerator.sync_gradients,
         )
+        self._old_markers = list_all_markers(args.output_dir)
         if checkpoint:
             resume(handle, checkpoint)
         self._metrics = MetricsLog(handle, state.global_step)
@@ -141,22 +144,29 @@ class SyncCallback(TrainerCallback):
             self._postponed.append(functools.partial(tolerate_shared_sentinel, method))
 
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        if self._postponed is not None and has_state(handle.pipeline):  # the state is a step ahead of the weights
+        is_training = _find_train_call() is not None  # an exception leaves the ranks at different places
+        if is_training and self._postponed is not None and has_state(handle.pipeline):
+            logging.getLogger("ptcollect").warning(
+                "the checkpoint is written when this step has ended, because the state is a step ahead of the weights"
+            )
             self._postponed.append(functools.partial(self._save, handle, trainer, method, *args, **kwargs))
+            return
         step = trainer.state.global_step
         trial = args[1] if len(args) > 1 else kwargs.get("trial")
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
-        is_training = _find_train_call() is not None  # an exception leaves the ranks at different places
         is_scheduled, self._joint_save = is_training and self._joint_save == step, None
         is_requested = is_training and trainer.control.should_save
-        save = TrainerSave(handle, trainer, folder, is_scheduled=is_scheduled, is_requested=is_requested)
+        save = TrainerSave(
+            handle, trainer, folder, self._old_markers, is_scheduled=is_scheduled, is_requested=is_requested
+        )
         save.run(functools.partial(method, *args, **kwargs))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.handle is None:
             return
-        if args.load_best_model_at_end:  # without a shared disk, only the first node has loaded it
-            self.handle._broadcast_model()
+        may_mix_models = args.load_best_model_at_end and self.handle._sends_in_finish
+        if may_mix_models and gather_objects(state.best_model_checkpoint)[0] is not None:
+            self.handle._broadcast_model()  # without a shared disk, only the first node has loaded the best one
         self.handle.finish()
         self.handle.remove()
 

@@ -245,3 +245,23 @@ def test_parameters_that_outlive_their_module_warn_unless_it_was_removed(rank, n
         torch.func.functional_call(template, params, torch.ones(8)).sum().backward()
     torch.func.functional_call(template, params, torch.ones(8)).sum().backward()  # it warns only once
     assert params["1.bias"].grad.tolist() == [2.0] * 8
+
+
+@on_ranks(2)
+def test_a_new_container_of_the_same_parameters_replaces_a_dropped_one(rank, n):
+    param = nn.Parameter(torch.zeros(3))
+    for stage, pipeline in enumerate(("dense", "bf16"), start=1):
+        pc.attach(pipeline, nn.ParameterList([param]))
+        (param * (1.0 + rank)).sum().backward()
+        assert param.grad.tolist() == [1.5 * stage] * 3
+
+
+@on_ranks(2)
+def test_a_model_without_forward_that_keeps_an_activation_is_freed(rank, n):
+    model = nn.Module()
+    model.layer = nn.Linear(2, 2)
+    handle = weakref.ref(pc.attach("sqrt8", model))
+    model.activation = model.layer(torch.ones(2))
+    del model
+    gc.collect()
+    assert handle() is None

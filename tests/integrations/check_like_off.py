@@ -169,6 +169,15 @@ def trainer_subclass_catches_a_failed_save(sync):
     return run_trainer(sync, trainer_class=Tolerant)
 
 
+def trainer_subclass_saves_only_the_model_at_times(sync):
+    class Toggling(transformers.Trainer):
+        def _save_checkpoint(self, model, trial):
+            self.args.save_only_model = self.state.global_step == 4
+            super()._save_checkpoint(model, trial)
+
+    return run_trainer(sync, trainer_class=Toggling, save_total_limit=2)
+
+
 def trainer_subclass_stages_the_folder(sync):
     return run_trainer(sync, trainer_class=Staging)
 

@@ -6,6 +6,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+import accelerate
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -23,6 +24,7 @@ from tests.integrations.accelerate_runs import Run
 from tests.integrations.cases import (
     PIPELINES,
     Net,
+    average,
     cases,
     flatten,
     gather,
@@ -32,9 +34,9 @@ from tests.integrations.cases import (
     record_warnings,
     use_disks,
 )
-from tests.integrations.check_like_off import Staging
+from tests.integrations.check_like_off import Staging, interrupt
 from tests.integrations.lightning_runs import fit, fit_weights
-from tests.integrations.trainer_runs import call_on, make_trainer, train, train_uninterrupted
+from tests.integrations.trainer_runs import call_on, get_handle, make_trainer, train, train_uninterrupted
 from tests.support.ranks import in_turn
 
 DILOCO = PIPELINES["diloco"]
@@ -88,16 +90,58 @@ def check_a_stateless_run_replaces_the_state_of_an_earlier_trial(folder, pipelin
 
 
 @cases(pipeline=PIPELINES)
-def check_a_save_within_a_step_is_written_at_once_and_repeated(folder, pipeline):
-    def save(step, _):
-        if step == 4:
-            trainer._save_checkpoint(trainer.model, None)
-            assert find_checkpoint(folder) == str(folder / "checkpoint-4")
-
-    trainer = make_trainer(folder, pipeline, call_on("on_pre_optimizer_step", save), save_strategy="no")
-    assert torch.equal(train(trainer), train_uninterrupted(pipeline))
-    assert find_checkpoint(folder) == str(folder / "checkpoint-5")
+def check_a_signal_that_meets_the_ranks_at_different_places_saves_once(folder, pipeline):
+    trainer = make_trainer(folder, pipeline, save_strategy="no")
+    event, last_step = ("on_optimizer_step", 4) if rank() == 0 else ("on_step_end", 5)
+    trainer.add_callback(call_on(event, lambda step, _: step == last_step and trainer._save_checkpoint(None, None)))
+    with record_logs() as lines:
+        train(trainer)
+    assert gather(["written when this step has ended" in line for line in lines]) == [[True], []]
+    assert [path.name for path in folder.iterdir()] == ["checkpoint-5"]
     assert torch.equal(train(make_trainer(folder, pipeline), True), train_uninterrupted(pipeline))
+
+
+@cases(pipeline=PIPELINES)
+def check_a_save_after_an_exception_in_the_optimizer_is_written(folder, pipeline):
+    trainer = make_trainer(
+        folder, pipeline, call_on("on_pre_optimizer_step", lambda step, _: step == 2 and interrupt())
+    )
+    with suppress(InterruptedError):
+        trainer.train()
+    trainer._save_checkpoint(trainer.model, None)
+    assert find_checkpoint(folder) == str(folder / "checkpoint-2")
+    assert len(list(folder.glob("checkpoint-2/ptcollect/*"))) == 2
+    get_handle(trainer).finish()
+
+
+@cases(limit=(None, 1))
+def check_a_marker_of_another_rank_ends_with_the_next_save_on_its_disk(folder, limit):
+    with use_disks(folder, "separate"):
+        Path("out").mkdir()
+        Path(f"out/_checkpoint-8.incomplete-{1 - rank()}").touch()
+        train(make_trainer("out", "sqrt8", save_on_each_node=True, save_total_limit=limit))
+        assert find_checkpoint("out") == "out/checkpoint-8"
+
+
+@cases(file=("optimizer.pt", "model.safetensors", None))
+def check_an_interrupted_overwrite_is_skipped_in_a_copy_without_times(folder, file):
+    train(make_trainer(folder, "sqrt8"))
+    if rank() == 0:
+        (folder / "_checkpoint-8.incomplete-0").touch()
+        for path in (folder / "checkpoint-8").iterdir():
+            path.write_bytes(path.read_bytes()[: -9 if path.name == file else None])
+    assert find_checkpoint(folder) == str(folder / ("checkpoint-4" if file else "checkpoint-8"))
+
+
+def check_without_a_best_checkpoint_training_ends_with_the_average(folder):
+    class EndsEarly(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            control.should_epoch_stop, self.weights = state.global_step == 5, flatten(model)
+
+    options = {"eval_strategy": "steps", "eval_steps": 99, "save_steps": 99, "load_best_model_at_end": True}
+    final = train(make_trainer(folder, "diloco", stop := EndsEarly(), max_steps=-1, num_train_epochs=1, **options))
+    assert not is_replicated(stop.weights)
+    torch.testing.assert_close(final, average(stop.weights).float())
 
 
 def check_an_interrupted_overwrite_is_skipped_and_logged(folder):
@@ -214,9 +258,24 @@ def check_a_second_fit_starts_from_the_weights_that_lightning_has_loaded(folder)
 
 
 def check_a_second_fit_warns_of_weights_that_lightning_has_not_loaded(folder):
-    with record_warnings("other weights were loaded since the previous fit.* This is harmless if") as caught:
+    with record_warnings("the weights have changed since the previous fit.* This is harmless if") as caught:
         fit_again(folder, lambda trainer, module, _: module.net.load_state_dict(Net().state_dict()))
     assert len(caught) == 1
+
+
+def check_the_other_ranks_may_pass_no_path(folder):
+    trainer = fit(lightning.SyncCallback("int8", gather=False), max_epochs=1)
+    trainer.save_checkpoint(None if rank() else folder / "run.ckpt")
+    resumed = fit_weights(lightning.SyncCallback("int8"), checkpoint=folder / "run.ckpt")
+    assert torch.equal(resumed, fit_weights(lightning.SyncCallback("int8")))
+
+
+def check_a_load_on_one_rank_does_not_hang_the_second_fit(folder):
+    def load(trainer, module, _):
+        if rank() == 0:
+            trainer.callbacks[0].on_load_checkpoint(trainer, module, {})
+
+    assert torch.equal(fit_again(folder / "loaded", load)[1], fit_again(folder, lambda *_: None)[1])
 
 
 def check_lightning_says_how_to_switch_pipelines(folder):
@@ -272,9 +331,30 @@ def check_a_save_that_fails_before_accelerate_writes_keeps_the_old_state(folder,
     with suppress(InterruptedError):
         run.accelerator.save_state(str(folder))
     dist.barrier()
+    (folder / "scores.json").write_text("{}")
     resumed = Run(saved)
     resumed.accelerator.load_state(str(folder))
     assert torch.equal(resumed.train(4, 8), expected)
+
+
+@cases(pipeline=PIPELINES)
+def check_a_subclass_that_copies_its_folder_after_saving_gets_the_new_state(folder, pipeline):
+    class Uploading(accelerate.Accelerator):
+        def save_state(self, output_dir):
+            super().save_state(output_dir)
+            dist.barrier()
+            if rank() == 0:
+                shutil.copytree(output_dir, folder / "copy", dirs_exist_ok=True)
+            dist.barrier()
+
+    run = Run(pipeline)
+    run.accelerator.__class__ = Uploading
+    for stop in (2, 4):
+        run.train(stop - 2, stop)
+        run.accelerator.save_state(str(folder / "latest"))
+    resumed = Run(pipeline)
+    resumed.accelerator.load_state(str(folder / "copy"))
+    assert torch.equal(resumed.train(4, 8), run.train(4, 8))
 
 
 @cases(second=("sqrt8", "int8"))

@@ -277,6 +277,7 @@ ELSEWHERE = {
 EVENTS = [
     "report_fresh_state",
     "find_checkpoint",
+    "is written when this step has ended",
     "That worker cannot join the run",
     "resuming without the",
     "attempts in a row have failed",

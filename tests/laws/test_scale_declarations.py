@@ -173,7 +173,9 @@ def test_a_huge_fixed_block_gets_no_padding():
         bits, block, quantised, scale_shared_by = 8, 1 << 30, my_int8.quantised, "block"
 
     trees = [{"a": torch.ones(30), "b": torch.ones(30)}] * 3
-    assert pc.simulate(pc.chain(pc.bucketize(), pc.compress(huge()), pc.average()), trees).bytes[0] == 4 * (20 + 2)
+    with pytest.warns(RuntimeWarning, match="too long to pad to"):
+        run = pc.simulate(pc.chain(pc.bucketize(), pc.compress(huge()), pc.average()), trees)
+    assert run.bytes[0] == 4 * (20 + 2)
 
 
 @pytest.mark.parametrize(

@@ -431,6 +431,24 @@ def test_a_log_that_is_declared_to_be_no_option_leaves_the_blocks_resizable(rank
     assert (2.0 + rank in codec.peaks) == (rank in logging_ranks and log is list)
 
 
+def test_a_list_that_a_codec_derives_from_its_block_is_not_shared_with_a_resized_copy():
+    @dataclass(frozen=True, repr=False)
+    class tabled(by_largest):
+        scale_shared_by = "block"
+        table: list = field(init=False, compare=False)
+
+        def __post_init__(self):
+            vars(self)["table"] = [1.0] * self.block
+
+        def quantised(self, rows):
+            assert len(self.table) == self.block
+            return super().quantised(rows)
+
+    grads = [torch.full((9,), 2.0), torch.full((3,), 1e-4)]
+    means = pc.simulate(build_mean(tabled(1 << 17)), [grads] * 2).trees[0]
+    torch.testing.assert_close(means, grads, rtol=0.01, atol=0)
+
+
 def test_a_codec_without_noise_is_tried_only_once_for_its_spread():
     calls = []
 
