@@ -29,7 +29,7 @@ Check = tuple[torch.device, gpu.Variant | Format | None]
 
 _MAX_TRIES = 8
 _BACKOFF = 4  # tries are 1, 4, 16, ... uses apart, because a single step can use a kernel many times
-_COMPILER_FIX = "install a C compiler, Python.h, and a torch whose Triton supports this GPU"
+_COMPILER_FIX = "install a C compiler, Python.h, and a torch whose Triton supports this GPU and driver"
 _CACHE_FIX = "set TRITON_CACHE_DIR to a writable folder on a local disk, and check that the C compiler runs"
 _MEMORY_FIX = "free some memory, for example with a smaller batch"
 _MISMATCH_FIX = "please report this, with the GPU and the release of Triton"
@@ -118,11 +118,12 @@ def _try_check(form: Format, check: Check, compare: Callable[[], bool]) -> bool:
 def _classify_error(error: Exception) -> Failure:
     """Only a compiler's refusal is final. Ranks that fill one cache together can raise errors of any type."""
     problem = f"{type(error).__name__}: {error}"
-    if re.search(r"MemoryError|out of memory|allocate memory", problem):
+    was_killed = isinstance(error, CalledProcessError) and error.returncode < 0  # as by the kernel's OOM killer
+    if was_killed or re.search(r"MemoryError|out of memory|allocate memory", problem):
         return Failure(problem, _MEMORY_FIX, is_final=False)
     is_from_compiler = isinstance(error, CalledProcessError) or type(error).__module__.startswith("triton.")
-    names_compiler = re.search(r"ptxas|PTX|C compiler", problem)  # older Tritons raise a plain RuntimeError
-    if is_from_compiler or (isinstance(error, RuntimeError) and names_compiler):
+    names_compiler = re.search(r"ptxas|PTX|C compiler|PassManager|libcuda", problem)  # Triton also raises plain errors
+    if is_from_compiler or (isinstance(error, (AssertionError, RuntimeError)) and names_compiler):
         return Failure(problem, _COMPILER_FIX, is_final=True)
     return Failure(problem, _CACHE_FIX, is_final=False)
 

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import json
+from subprocess import CalledProcessError
 from unittest import mock
 
 import pytest
@@ -50,6 +51,7 @@ PASSING_ERRORS = [
     (torch.OutOfMemoryError("CUDA out of memory"), "free some memory"),
     (RuntimeError("Triton Error [CUDA]: out of memory"), "free some memory"),
     (MemoryError(), "free some memory"),
+    (CalledProcessError(-9, "gcc"), "free some memory"),
 ]
 
 
@@ -93,6 +95,11 @@ def check_bounded_tries(rank, n):
 @emulated_only
 def test_an_error_that_stays_gets_eight_tries_and_one_warning_for_all_kernels():
     run_on_device(1, check_bounded_tries)
+
+
+@pytest.mark.parametrize("error", [AssertionError("libcuda.so cannot found!"), RuntimeError("PassManager::run failed")])
+def test_a_plain_error_of_tritons_compiler_is_final(error):
+    assert self_check._classify_error(error).is_final
 
 
 def check_capture(rank, n):

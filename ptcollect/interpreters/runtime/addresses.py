@@ -73,7 +73,10 @@ def agree_on_ip_version(address: Mapping[str, str], store: Store, rendezvous: Re
 
     gloo cannot connect ranks that listen on different versions. All ranks of the group must call this.
     """
-    offers = {read_ip_version(resolve_address(address)): address}
+    if not (own := resolve_address(address)):  # such as an interface with only a link-local address
+        rendezvous.publish("ip versions", [])
+        return address
+    offers = {read_ip_version(own): address}
     if "hostname" in address:  # otherwise the user or torch has chosen it
         for source in _list_sources(rendezvous.rank, len(rendezvous.names), store):
             offers.setdefault(read_ip_version(source), {"hostname": source})
@@ -89,8 +92,9 @@ def choose_ip_version(offers: Sequence[Sequence[int]]) -> int | None:
 
     If the preferences differ, IPv4 wins, because a firewall may pass IPv6 only to the store.
     """
-    preferences = {versions[0] for versions in offers}
-    shared = {4, 6}.intersection(*offers)
+    known = [versions for versions in offers if versions]
+    preferences = {versions[0] for versions in known}
+    shared = {4, 6}.intersection(*known)
     return min(preferences if len(preferences) == 1 else shared, default=None)
 
 
