@@ -84,7 +84,7 @@ def run_cases(size, folder, cases):
         for process in processes:
             process.start()
         for process in processes:
-            process.join(300)
+            process.join(900)
             process.kill()
         left = {name: case for name, case in cases.items() if not (folder / f"{name}.0").exists()}
         cases = left if len(left) < len(cases) else {}
@@ -113,6 +113,7 @@ def main(folder, pattern=""):
     print(f"{len(cases)} cases, with {len(failures)} failures on their ranks; see {folder / FAILURES}")
 
 
+@pytest.mark.timeout(1200)  # it runs about 270 cases
 def test_all_trainer_lightning_and_accelerate_checks_pass(tmp_path, pytestconfig):
     require_fork()
     pattern = QUICK_CASES if pytestconfig.getoption("selection") else ""
