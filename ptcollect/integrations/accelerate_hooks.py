@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from accelerate import Accelerator
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.checkpoint import PerRank
@@ -124,8 +123,8 @@ class AcceleratorHooks:
     def _save_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if problem := self._explain_unsaved(self._list_handles()):
             warn_caller(f"ptcollect: load_state will refuse this checkpoint, because {problem}", RuntimeWarning)
-        # A subclass may upload the folder before its own method returns.
-        is_plain = getattr(method, "__func__", None) is Accelerator.save_state
+        # A subclass or a patch may upload the folder before its own function returns.
+        is_plain = getattr(method, "__globals__", {}).get("__name__") == "accelerate.accelerator"
         actions: list[Callable[[], None]] = []
         self._after_save = actions if is_plain else None
         try:

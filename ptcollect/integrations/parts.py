@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -117,16 +118,16 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
     while unread:
         key = unread.pop(0)
         path = f"{root}/{key.name}"
-        if isinstance(folder, Path) and _is_outdated(Path(path)):
-            problem = f"a save was interrupted before it could replace {path} with {key.name}{DRAFT_SUFFIX}"
-            return {}, _Report(slot.group, {}, f"{problem}; resume from an earlier checkpoint")
         try:
             with files.open(path, "rb") as file:
                 parts[path] = load_restricted(file, lambda: handle.state_dict(gather=False))
         except Exception as error:  # a truncated file can raise almost anything
             cause = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
             return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
-        steps[path] = read_step(parts[path].get("replicas", parts[path]))
+        steps[path] = _read_part_step(parts[path])
+        if isinstance(folder, Path) and _is_outdated(handle, Path(path), steps[path]):
+            problem = f"a save was interrupted before it could replace {path}; resume from an earlier checkpoint"
+            return {}, _Report(slot.group, {}, f"{problem}. If this one is whole, delete {path}{DRAFT_SUFFIX}")
         if key == chosen[0]:
             others = [group for group in _list_needed_twins(handle, parts[path]) if group != key.group]
             unread += [
@@ -141,13 +142,21 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
     return merge_parts(parts.values()), report
 
 
-def _is_outdated(part: Path) -> bool:
+def _read_part_step(part: State) -> int | None:
+    return read_step(part.get("replicas", part))
+
+
+def _is_outdated(handle: Attachment, part: Path, step: int | None) -> bool:
     """Return whether a save began to overwrite the checkpoint, and ended before its draft replaced `part`."""
     draft = part.with_name(part.name + DRAFT_SUFFIX)
-    if not draft.exists():
+    if not zipfile.is_zipfile(draft):  # the framework begins only after the draft is whole
         return False
     times = [path.stat().st_mtime_ns for pattern in _FRAMEWORK_FILES for path in part.parent.parent.glob(pattern)]
-    return max(times, default=0) >= draft.stat().st_mtime_ns
+    if max(times, default=0) < draft.stat().st_mtime_ns:
+        return False
+    with draft.open("rb") as file:  # a mirror may have kept the draft of a save that has ended
+        draft_step = _read_part_step(load_restricted(file, lambda: handle.state_dict(gather=False)))
+    return (draft_step or 0) > (step or 0)
 
 
 def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:

@@ -12,6 +12,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+# Those of wrappers that take **kwargs, and those that torch's schedulers add.
+_USUAL_KEYS = {"lr", "weight_decay", "betas", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+
 
 class SettingKey(NamedTuple):
     """Where a setting is."""
@@ -29,9 +32,9 @@ class Settings:
         self._optimizers, self._schedulers = optimizers, schedulers
         values: dict[SettingKey, Any] = {}
         for index, optimizer in enumerate(optimizers):
-            state_keys = _list_state_keys(optimizer)
+            keys = _list_setting_keys(optimizer)
             for number, group in enumerate(optimizer.param_groups):
-                values |= {SettingKey(index, number, key): group[key] for key in group.keys() - state_keys}
+                values |= {SettingKey(index, number, key): group[key] for key in group.keys() & keys}
         for name, scheduler in schedulers.items():
             if isinstance(state := scheduler.state_dict(), dict):
                 values |= {SettingKey(name, 0, key): value for key, value in state.items()}
@@ -51,12 +54,11 @@ class Settings:
                 scheduler.load_state_dict(scheduler.state_dict() | {place.key: value})
 
 
-def _list_state_keys(optimizer: Any) -> set[str]:
-    """Return the keys of a group that are no settings, such as the step count of a schedule-free optimizer."""
+def _list_setting_keys(optimizer: Any) -> set[str]:
+    """Return the keys of a group that are known to be settings. Others may be state, such as a count of steps."""
     constructors = [vars(kind)["__init__"] for kind in type(optimizer).__mro__[:-1] if "__init__" in vars(kind)]
     arguments = {name for each in constructors for name in inspect.signature(each).parameters}
-    options = arguments | {"lr", "weight_decay", "betas"}  # also if a wrapper takes them as **kwargs
-    return (set(getattr(optimizer, "defaults", None) or ()) - options) | {"params", "param_names"}
+    return (arguments | _USUAL_KEYS) - {"params"}
 
 
 def _describe(value: object) -> str:

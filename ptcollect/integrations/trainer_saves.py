@@ -11,7 +11,6 @@ method, in two of its steps:
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,21 +48,25 @@ class TrainerSave:
         is_requested: bool,
     ) -> None:
         self._handle, self._trainer, self._folder = handle, trainer, folder
-        self._args = copy.copy(trainer.args)  # a subclass may change them during the save, also on one rank alone
-        self._old_markers = old_markers if self._args.should_save else ()
+        # Read once, because a subclass may change the arguments during the save, also on one rank alone.
+        args = trainer.args
+        self._rank, self._writes_weights = args.process_index, args.should_save
+        self._is_model_only = args.save_only_model
+        self._deletes_on_each_node = bool(args.save_total_limit and args.save_on_each_node)
+        self._old_markers = old_markers if self._writes_weights else ()
         self._is_joint, self._is_requested = is_scheduled, is_requested
-        self._has_part = has_state(handle.pipeline) and not self._args.save_only_model
+        self._has_part = has_state(handle.pipeline) and not self._is_model_only
         self._draft: str | None = None
         self._filled_folders: set[Path] = set()
         self._barriers = 0
 
     def run(self, save: Callable[[], None]) -> None:
         """Call `save`, the Trainer's method with its arguments."""
-        args, trainer = self._args, self._trainer
-        if args.save_only_model and not args.should_save:  # this rank writes nothing, and may have no disk
+        trainer = self._trainer
+        if self._is_model_only and not self._writes_weights:  # this rank writes nothing, and may have no disk
             save()
             return
-        place_marker(self._folder, args.process_index)
+        place_marker(self._folder, self._rank)
         if self._has_part:  # now, because a subclass may swap other weights in
             self._draft = write_draft(self._handle, self._folder.parent, f"_{SUBFOLDER}-")
         with ExitStack() as undo:
@@ -85,7 +88,7 @@ class TrainerSave:
     def _save_rank_files(self, save_rng_state: Callable[..., None], output_dir: str, *args: Any, **kwargs: Any) -> None:
         self._add_part(Path(output_dir))
         save_rng_state(output_dir, *args, **kwargs)
-        if self._args.should_save:
+        if self._writes_weights:
             self._wait(min(self._count_barriers(), 1))
         else:
             self._remove_markers()
@@ -93,7 +96,7 @@ class TrainerSave:
 
     def _save_last_file(self, save_to_json: Callable[[str], None], json_path: str) -> None:
         folder = Path(json_path).parent
-        is_checkpoint = self._args.should_save and folder.name.endswith(self._folder.name)
+        is_checkpoint = self._writes_weights and folder.name.endswith(self._folder.name)
         if is_checkpoint and not self._has_part:
             remove_parts(folder / SUBFOLDER)  # the weights that they belong to have just been replaced
         elif is_checkpoint and not self._filled_folders:
@@ -115,16 +118,13 @@ class TrainerSave:
             commit_draft(draft, self._handle.slot, folder / SUBFOLDER)
 
     def _remove_markers(self) -> None:
-        remove_markers(self._folder, self._args.process_index, self._old_markers)
+        remove_markers(self._folder, self._rank, self._old_markers)
 
     def _count_barriers(self) -> int:
         """Return how often all ranks wait in this save."""
-        deletes_older = bool(self._args.save_total_limit)
-        if not self._is_joint or self._args.save_only_model:
+        if not self._is_joint or self._is_model_only:
             return 0
-        if deletes_older and self._args.save_on_each_node:
-            return 2  # every node must also have its last file before any deletes
-        return int(deletes_older or self._has_part)
+        return 2 if self._deletes_on_each_node else 1  # every node must also have its last file before any deletes
 
     def _wait(self, barriers: int) -> None:
         """Wait until this save has passed so many `barriers`."""

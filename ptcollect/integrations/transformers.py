@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import transformers.trainer
@@ -67,17 +67,21 @@ class SyncCallback(TrainerCallback):
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
         self._postponed: list[Callable[[], None]] | None = None
         """The saves to run at the end of the step; None except between backward and that end."""
+        self._loop: tuple[str, str] | None = None
+        """The function that runs the training loop."""
         if self.pipeline is not None:
             _resume_from_complete_checkpoints()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.pipeline is None:
             return
-        if (call := _find_train_call()) is None:
+        if (frame := next(_list_train_frames(), None)) is None:
             raise PipelineError(
                 "SyncCallback works inside Trainer.train(); in a custom loop use pc.attach(pipeline, model)"
             )
-        trainer, checkpoint = call
+        trainer, checkpoint = frame.f_locals["self"], frame.f_locals["resume_from_checkpoint"]
+        self._loop = _name_function(frame)
+        del frame  # it would keep this function's locals in a cycle
         if self.handle is not None:  # the previous train() may have raised
             self.handle.remove()
             self.handle = self._metrics = None  # they hold the previous trial's model, which `attach` frees
@@ -137,14 +141,17 @@ class SyncCallback(TrainerCallback):
 
     on_epoch_end = on_step_end
 
+    def _is_training(self) -> bool:
+        return self._loop in map(_name_function, _list_train_frames())
+
     def _save_on_preemption(self, method: Callable[[], None]) -> None:
-        if self._postponed is None or _find_train_call() is None:  # after an exception, the step never ends
+        if self._postponed is None or not self._is_training():  # after an exception, the step never ends
             tolerate_shared_sentinel(method)
         else:  # the Trainer would create the folder of the previous step
             self._postponed.append(functools.partial(tolerate_shared_sentinel, method))
 
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        is_training = _find_train_call() is not None  # an exception leaves the ranks at different places
+        is_training = self._is_training()  # an exception leaves the ranks at different places
         if is_training and self._postponed is not None and has_state(handle.pipeline):
             logging.getLogger("ptcollect").warning(
                 "the checkpoint is written when this step has ended, because the state is a step ahead of the weights"
@@ -215,8 +222,7 @@ def _resume_from_complete_checkpoints() -> None:
     @functools.wraps(get_last_checkpoint)
     def choose_checkpoint(folder: str) -> Any:
         caller = sys._getframe(1)
-        # Callbacks and subclasses call it too, some of them on one rank alone.
-        is_train = caller.f_globals is vars(transformers.trainer) and caller.f_code.co_name == "train"
+        is_train = caller.f_code.co_name == "train" and _is_train_frame(caller)  # a callback may ask on one rank alone
         callbacks = caller.f_locals["self"].callback_handler.callbacks if is_train else ()
         is_ours = any(isinstance(each, SyncCallback) and each.pipeline is not None for each in callbacks)
         return find_checkpoint(folder) if is_ours else get_last_checkpoint(folder)
@@ -224,12 +230,19 @@ def _resume_from_complete_checkpoints() -> None:
     transformers.trainer.get_last_checkpoint = choose_checkpoint
 
 
-def _find_train_call() -> tuple[Any, str | None] | None:
-    """Return the Trainer and the checkpoint of its running ``train()``. The callback API passes neither."""
-    frame = inspect.currentframe()
+def _list_train_frames() -> Iterator[FrameType]:
+    """Yield the running calls that know the Trainer and its checkpoint, innermost first. Callbacks get neither."""
+    frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        arguments = frame.f_locals
-        if isinstance(arguments.get("self"), Trainer) and "resume_from_checkpoint" in arguments:
-            return arguments["self"], arguments["resume_from_checkpoint"]
+        if _is_train_frame(frame):
+            yield frame
         frame = frame.f_back
-    return None
+
+
+def _is_train_frame(frame: FrameType) -> bool:
+    arguments = frame.f_locals
+    return isinstance(arguments.get("self"), Trainer) and "resume_from_checkpoint" in arguments
+
+
+def _name_function(frame: FrameType) -> tuple[str, str]:
+    return frame.f_code.co_filename, frame.f_code.co_name

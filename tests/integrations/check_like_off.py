@@ -117,6 +117,18 @@ def trainer_saves_after_an_interrupt_in_the_optimizer(sync):
         trainer._save_checkpoint(trainer.model, None)
 
 
+def trainer_subclass_saves_in_its_own_except_block(sync):
+    class Catching(transformers.Trainer):
+        def train(self, resume_from_checkpoint=None):
+            try:
+                super().train(resume_from_checkpoint)
+            except InterruptedError:
+                self._save_checkpoint(self.model, None)
+
+    stop = call_on("on_pre_optimizer_step", lambda step, _: step == 2 and interrupt())
+    return run_trainer(sync, stop, trainer_class=Catching)
+
+
 def trainer_subclass_gathers_around_the_save(sync):
     class Gathering(transformers.Trainer):
         def _save_checkpoint(self, model, trial):
@@ -164,7 +176,7 @@ def trainer_subclass_catches_a_failed_save(sync):
         def _save_checkpoint(self, model, trial):
             with suppress(OSError):
                 super()._save_checkpoint(model, trial)
-            gather(rank())
+            dist.barrier()
 
     return run_trainer(sync, trainer_class=Tolerant)
 

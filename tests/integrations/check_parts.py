@@ -1,8 +1,10 @@
 """Checks that a handle's state belongs to its checkpoint: where it is written, and when it is replaced or removed."""
 
 import errno
+import os
 import shutil
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -112,6 +114,31 @@ def check_a_save_after_an_exception_in_the_optimizer_is_written(folder, pipeline
     assert find_checkpoint(folder) == str(folder / "checkpoint-2")
     assert len(list(folder.glob("checkpoint-2/ptcollect/*"))) == 2
     get_handle(trainer).finish()
+
+
+def check_a_subclass_with_its_own_train_skips_an_interrupted_save_and_saves_after_an_error(folder):
+    class OwnTrain(transformers.Trainer):
+        def train(self, resume_from_checkpoint=None):
+            with suppress(InterruptedError):
+                super().train(transformers.trainer.get_last_checkpoint(self.args.output_dir))
+            self._save_checkpoint(self.model, None)
+
+    train(make_trainer(folder, "int8", max_steps=4))
+    (folder / "checkpoint-8").mkdir(exist_ok=True)
+    stop = call_on("on_pre_optimizer_step", lambda step, _: step == 5 and interrupt())
+    train(make_trainer(folder, "int8", stop, trainer_class=OwnTrain))
+    assert find_checkpoint(folder) == str(folder / "checkpoint-5")
+
+
+def check_the_first_rank_finds_all_files_when_a_save_has_ended(folder):
+    class Slow(transformers.Trainer):
+        def _save_scaler(self, output_dir):
+            time.sleep(0.2 * rank())
+
+    counts = []
+    count = call_on("on_save", lambda step, _: counts.append(len(list(folder.glob(f"checkpoint-{step}/rng_*")))))
+    train(make_trainer(folder, "sqrt8", count, trainer_class=Slow))
+    assert counts == [2, 2]
 
 
 @cases(limit=(None, 1))
@@ -355,6 +382,17 @@ def check_a_subclass_that_copies_its_folder_after_saving_gets_the_new_state(fold
     resumed = Run(pipeline)
     resumed.accelerator.load_state(str(folder / "copy"))
     assert torch.equal(resumed.train(4, 8), run.train(4, 8))
+
+
+@cases(draft=("of an ended save", "truncated"))
+def check_a_draft_that_a_mirror_has_kept_is_ignored(folder, draft):
+    expected = save_run("int8", folder, 4).train(4, 8)
+    part = folder / "ptcollect" / f"group0-rank{rank()}-of-2.pt"
+    (copy := Path(f"{part}.new")).write_bytes(part.read_bytes()[: 99 if draft == "truncated" else None])
+    os.utime(copy, (0, 0))
+    resumed = Run("int8")
+    resumed.accelerator.load_state(str(folder))
+    assert torch.equal(resumed.train(4, 8), expected)
 
 
 @cases(second=("sqrt8", "int8"))

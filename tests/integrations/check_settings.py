@@ -54,7 +54,7 @@ class Counting(torch.optim.SGD):
 
     def __init__(self, params, lr):
         super().__init__(params, lr)
-        self.defaults["count"] = self.param_groups[0]["count"] = 0
+        self.param_groups[0]["count"] = 0
 
     def step(self, closure=None):
         self.param_groups[0]["count"] += 1
