@@ -4,11 +4,15 @@ A small Llama is trained from scratch on the words of Python's standard library,
 seed have the same initial weights and batches, and see no sequence twice. The learning rate stays constant after its
 warm-up, so that a run can continue until it reaches the target. In place of a decay, a moving average of the weights is
 evaluated. All runs together take about two hours of one core, which need not be idle.
+
+Those ranks draw from the same text, which hides a codec's bias. The study "classes" has the model and the ranks of
+`different_classes` instead.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -21,6 +25,7 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import ptcollect as pc
+from benchmarks.convergence.different_classes import SQRT4_WITH_FEEDBACK, DigitsTask
 from benchmarks.convergence.transformer_task import sources
 from benchmarks.convergence.update_error import Float32Products
 from benchmarks.harness.figures import table
@@ -49,6 +54,7 @@ class Study:
     vocabulary: int = 2048
     dense_steps: int = 600
     seeds: int = 3
+    has_class_per_rank: bool = False
 
     @property
     def evaluated_steps(self) -> range:
@@ -68,9 +74,13 @@ STUDIES = {
         dense_steps=400,
         seeds=16,
     ),
+    "classes": Study(
+        "AdamW, a class per rank", "AdamW", pipelines=("sqrt8", "sqrt4", SQRT4_WITH_FEEDBACK), has_class_per_rank=True
+    ),
 }
 
 
+@functools.cache
 def load_sequences(vocabulary: int) -> Tensor:
     """Return the text as rows of tokens. Rare words share token 0."""
     words = re.findall(rb"[A-Za-z]+|\S|\n", sources()["train"].numpy().tobytes())
@@ -95,17 +105,35 @@ def build_optimizers(model: nn.Module, name: str) -> list[torch.optim.Optimizer]
     return [adamw, torch.optim.Muon(matrices, 0.01)] if matrices else [adamw]
 
 
-def train(pipeline: str, study: Study, seed: int, sequences: Tensor) -> Iterator[tuple[int, float]]:
+class TextTask:
+    """The Llama and its text, with the methods of `DigitsTask`."""
+
+    def __init__(self, study: Study, seed: int) -> None:
+        sequences = load_sequences(study.vocabulary)
+        torch.manual_seed(seed)
+        self.held_out, training = sequences[torch.randperm(len(sequences))].tensor_split([HELD_OUT])
+        self.batches = iter(training.split(RANKS * SEQUENCES))
+        self.model = build_model(study)
+
+    def compute_losses(self) -> Iterator[Tensor]:
+        """Yield each rank's loss on its next batch."""
+        for part in next(self.batches).chunk(RANKS):
+            yield self.model(part, labels=part).loss
+
+    def evaluate(self, model: nn.Module) -> float:
+        return evaluate(model, self.held_out)
+
+
+def train(pipeline: str, study: Study, seed: int) -> Iterator[tuple[int, float]]:
     """Yield each evaluated step with its held-out loss."""
-    torch.manual_seed(seed)
-    held_out, training = sequences[torch.randperm(len(sequences))].tensor_split([HELD_OUT])
-    model = build_model(study)
+    task = DigitsTask(seed, shuffled=False) if study.has_class_per_rank else TextTask(study, seed)
+    model = task.model
     averaged = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.97))
     optimizers = build_optimizers(model, study.optimizer)
     schedulers = [torch.optim.lr_scheduler.LinearLR(each, 1 / WARMUP, total_iters=WARMUP) for each in optimizers]
     params, states = list(model.parameters()), None
-    for step, batch in enumerate(training.split(RANKS * SEQUENCES)[: study.evaluated_steps[-1]], 1):
-        grads = [torch.autograd.grad(model(part, labels=part).loss, params) for part in batch.chunk(RANKS)]
+    for step in range(1, study.evaluated_steps[-1] + 1):
+        grads = [torch.autograd.grad(loss, params) for loss in task.compute_losses()]
         run = pc.simulate(pipeline, grads, states, backend="nccl")
         states = run.states
         for param, grad in zip(params, run.trees[0], strict=True):
@@ -116,7 +144,7 @@ def train(pipeline: str, study: Study, seed: int, sequences: Tensor) -> Iterator
                 each.step()
         averaged.update_parameters(model)
         if step in study.evaluated_steps:
-            yield step, evaluate(averaged, held_out)
+            yield step, task.evaluate(averaged)
 
 
 @torch.no_grad()
@@ -124,28 +152,35 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
     return mean(model(part, labels=part).loss.item() for part in held_out.split(8))
 
 
-def find_crossing(curve: Iterable[tuple[int, float]], target: float) -> float:
-    """Return the step at which the loss falls to `target`, interpolated between two evaluations."""
+def find_crossing(curve: Iterable[tuple[int, float]], target: float) -> float | None:
+    """Return the step at which the loss falls to `target`, interpolated between two evaluations, or else None."""
     points = iter(curve)
     previous_step, previous_loss = next(points)
+    if previous_loss <= target:
+        raise ValueError(f"the loss does not cross {target:.4f} between two evaluations; widen evaluated_steps")
     for step, loss in points:
-        if loss <= target < previous_loss:
+        if loss <= target:
             return step - (step - previous_step) * (target - loss) / (previous_loss - loss)
         previous_step, previous_loss = step, loss
-    raise ValueError(f"the loss does not cross {target:.4f} between two evaluations; widen evaluated_steps")
+    return None
 
 
-def measure_seed(study: Study, seed: int, sequences: Tensor) -> dict[str, Any]:
+def measure_seed(study: Study, seed: int) -> dict[str, Any]:
     """Return the loss at the end of the uncompressed run, and how many steps each pipeline needs for that loss."""
-    target = next(loss for step, loss in train("dense", study, seed, sequences) if step == study.dense_steps)
-    steps = {name: find_crossing(train(name, study, seed, sequences), target) for name in study.pipelines}
+    target = next(loss for step, loss in train("dense", study, seed) if step == study.dense_steps)
+    steps = {name: find_crossing(train(name, study, seed), target) for name in study.pipelines}
     return {"optimizer": study.optimizer, "dense_loss": target, "steps": steps}
 
 
-def list_further_steps(results: dict[str, Any], study_name: str, pipeline: str) -> list[float]:
-    """Return the further steps of `pipeline` in percent, for each seed of a study that has run it."""
+def format_further_steps(results: dict[str, Any], study_name: str, pipeline: str) -> str:
+    """Format the further steps of `pipeline` in percent, over the seeds of a study that have run it."""
+    study = STUDIES[study_name]
     runs = [run["steps"] for key, run in results.items() if key.startswith(f"{study_name}, ")]
-    return [100 * (steps[pipeline] / STUDIES[study_name].dense_steps - 1) for steps in runs if pipeline in steps]
+    counts = [steps[pipeline] for steps in runs if pipeline in steps]
+    if None in counts:
+        limit = 100 * (study.evaluated_steps[-1] / study.dense_steps - 1)
+        return f"over {limit:+.0f} % ({counts.count(None)} of {len(counts)})"
+    return format_mean([100 * (count / study.dense_steps - 1) for count in counts])
 
 
 def format_mean(percentages: list[float]) -> str:
@@ -159,7 +194,7 @@ def format_table(results: dict[str, Any]) -> str:
     """Format a table of each pipeline's further steps, with a column for each study."""
     rows = []
     for pipeline in (*PIPELINES, *WITH_FEEDBACK):
-        cells = [format_mean(list_further_steps(results, name, pipeline)) for name in STUDIES]
+        cells = [format_further_steps(results, name, pipeline) for name in STUDIES]
         rows.append([WITH_FEEDBACK.get(pipeline, f'`"{pipeline}"`'), *cells])
     return table(["Further steps to the dense loss", *(study.title for study in STUDIES.values())], rows)
 
@@ -176,10 +211,9 @@ def main() -> None:
     results = {}
     for name in args.studies:
         study = replace(STUDIES[name], pipelines=args.pipelines or STUDIES[name].pipelines)
-        sequences = load_sequences(study.vocabulary)
         for seed in args.seeds or range(study.seeds):
             key = f"{name}, seed {seed}"
-            results[key] = measure_seed(study, seed, sequences)
+            results[key] = measure_seed(study, seed)
             print(key, results[key], flush=True)
             if args.save:
                 save_result("further_steps", key, results[key])

@@ -1,4 +1,4 @@
-"""Samples of the gradients of pretrained models, at fixed weights, for `update_error`.
+"""Samples of the gradients of pretrained models, at fixed weights, for `update_error` and `error_by_ranks`.
 
 The language models read Python's language reference, from `pydoc_data`. ResNet-18 reads scikit-learn's copy of the
 UCI handwritten digits, by E. Alpaydin and C. Kaynak.
@@ -54,8 +54,7 @@ def sample_gradients(name: str, seed: int) -> Sample:
 
     The samples are randomly chosen blocks of elements, at the same positions in every pass.
     """
-    load = load_image_model if name == "ResNet-18" else load_language_model
-    model, losses = load(MODELS[name], torch.Generator().manual_seed(seed))
+    model, losses = load_model_and_losses(name, torch.Generator().manual_seed(seed), BATCHES)
     chosen, weights = choose_blocks(model, torch.Generator().manual_seed(seed))
     blocks, matrices = defaultdict(list), defaultdict(list)
     for loss in losses:
@@ -96,13 +95,19 @@ def choose_blocks(
     return chosen, weights
 
 
-def load_language_model(name: str, generator: torch.Generator) -> tuple[nn.Module, Iterator[Tensor]]:
+def load_model_and_losses(name: str, generator: torch.Generator, count: int) -> tuple[nn.Module, Iterator[Tensor]]:
+    """Return the model `name`, a key of `MODELS`, and its losses on `count` random batches."""
+    load = load_image_model if name == "ResNet-18" else load_language_model
+    return load(MODELS[name], generator, count)
+
+
+def load_language_model(name: str, generator: torch.Generator, count: int) -> tuple[nn.Module, Iterator[Tensor]]:
     """Return a model and its losses on random passages. An encoder-decoder predicts a passage's second half."""
     from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
     text = " ".join(" ".join(topics.values()).split())
     tokens = torch.tensor(AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids)
-    starts = torch.randint(len(tokens) - TOKENS, (BATCHES, 1, 1), generator=generator)
+    starts = torch.randint(len(tokens) - TOKENS, (count, 1, 1), generator=generator)
     batches = tokens[starts + torch.arange(TOKENS)]
     if AutoConfig.from_pretrained(name).is_encoder_decoder:
         model = AutoModelForSeq2SeqLM.from_pretrained(name, dtype=torch.float32)
@@ -111,7 +116,7 @@ def load_language_model(name: str, generator: torch.Generator) -> tuple[nn.Modul
     return model, (model(batch, labels=batch).loss for batch in batches)
 
 
-def load_image_model(name: str, generator: torch.Generator) -> tuple[nn.Module, Iterator[Tensor]]:
+def load_image_model(name: str, generator: torch.Generator, count: int) -> tuple[nn.Module, Iterator[Tensor]]:
     """Return a pretrained image classifier, and an iterator over its losses on random batches of handwritten digits.
 
     The images are enlarged to 64 x 64. The classifier's first ten classes serve as the digit labels.
@@ -123,6 +128,6 @@ def load_image_model(name: str, generator: torch.Generator) -> tuple[nn.Module, 
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 8 - 1
     images = nn.functional.interpolate(images, size=64, mode="bilinear").expand(-1, 3, -1, -1)
     labels = torch.tensor(digits.target)
-    batches = torch.randint(len(images), (BATCHES, IMAGES), generator=generator)
+    batches = torch.randint(len(images), (count, IMAGES), generator=generator)
     model = AutoModelForImageClassification.from_pretrained(name).train()
     return model, (model(images[batch], labels=labels[batch]).loss for batch in batches)

@@ -2,6 +2,9 @@
 
 In each step, each rank draws one of the gradients of `sampled_gradients`. AdamW runs on sampled blocks, which are
 weighted to estimate the error of the whole model. Muon runs on a few whole matrices.
+
+All ranks draw from the same batches there, which hides a codec's bias. The part "classes" shows it, on the task of
+`different_classes` at its trained weights.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import argparse
 import functools
 import math
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +23,15 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 import ptcollect as pc
+from benchmarks.convergence import different_classes
 from benchmarks.convergence.sampled_gradients import BATCHES, MODELS, Sample, sample_gradients
+from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 
 RANKS = 8
 STEPS = 32
 WARMUP = 16
+BIAS_STEPS = 100  # their mean keeps a tenth of an unbiased error
 ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 
 PLAIN = "chain(bucketize(), compress({}), average())"
@@ -97,10 +104,34 @@ def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[
 def center_sample(sample: Sample) -> Sample:
     """Return gradient samples with zero mean, to imitate training near a minimum.
 
-    The result holds every second batch of `sample`, together with the negatives of those batches.
+    The result holds every second batch of `sample`, together with the negatives of those batches. Their rounding errors
+    are opposite too, so these gradients cannot show a bias; see `measure_classes`.
     """
     # Subtracting the mean of so few batches would leave the mean of their rounding errors as a false signal.
     return sample | {"blocks": {kind: torch.cat([rows[::2], -rows[::2]]) for kind, rows in sample["blocks"].items()}}
+
+
+def measure_bias(pipeline: str, steps: list[list[Tensor]]) -> float:
+    """Return the size of the error's mean over the steps, relative to that of one step's exact gradient."""
+    exact, results, states = torch.stack([torch.stack(grads).mean(0) for grads in steps]), [], None
+    for grads in steps:
+        run = pc.simulate(pipeline, grads, states, backend="nccl")
+        states = run.states
+        results.append(run.trees[0])
+    bias = (torch.stack(results) - exact).mean(0)
+    return (bias.square().mean() / exact.square().mean()).sqrt().item()
+
+
+def measure_classes(seed: int, *, shuffled: bool) -> dict[str, dict[str, float]]:
+    """Return each pipeline's error in AdamW's update and its bias, for ranks that keep their own images."""
+    task = different_classes.DigitsTask(seed, shuffled=shuffled)
+    different_classes.train([task], "dense", different_classes.STEPS)
+    steps = [task.compute_gradients() for _ in range(BIAS_STEPS)]
+    results = {}
+    for title, pipeline in different_classes.PIPELINES.items():
+        (error,) = pc.testing.measure_update_error(pipeline, steps[:STEPS], ADAMW, warmup=WARMUP).values()
+        results[title] = {"error": error, "bias": measure_bias(pipeline, steps)}
+    return results
 
 
 class Float32Products(TorchFunctionMode):
@@ -172,13 +203,26 @@ def format_muon_table(results: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
-    parser.add_argument("--seed", type=int, default=0, help="selects the batches, the blocks and the ranks' draws")
-    parser.add_argument("--cache", type=Path, help="a folder that keeps the sampled gradients between runs")
-    parser.add_argument("--save", action="store_true", help="update results/update_error.json")
-    args = parser.parse_args()
+def format_classes_table(results: dict[str, Any]) -> str:
+    """Return a Markdown table with a row for each pipeline, and the error and the bias for each layout of the data."""
+    columns = list(product(different_classes.LAYOUTS, ("error", "bias")))
+    rows = (
+        [title, *(f"{100 * results[layout]['pipelines'][title][measure]:.1f} %" for layout, measure in columns)]
+        for title in different_classes.PIPELINES
+    )
+    return table(["Pipeline", *(f"{layout}, {measure}" for layout, measure in columns)], rows)
+
+
+def report_classes(args: argparse.Namespace) -> None:
+    results = {}
+    for layout, shuffled in different_classes.LAYOUTS.items():
+        results[layout] = {"seed": args.seed, "pipelines": measure_classes(args.seed, shuffled=shuffled)}
+        if args.save:
+            save_result("update_error_classes", layout, results[layout])
+    print(format_classes_table(results))
+
+
+def report_models(args: argparse.Namespace) -> None:
     results = {}
     for model in args.models:
         sample = load_sample(model, args.seed, args.cache)
@@ -192,4 +236,18 @@ def main() -> None:
             save_result("update_error", model, results[model])
     for pipelines in (MAIN, EIGHT_BITS, FOUR_BITS, CENTERED):
         print(format_adamw_table(results, pipelines), end="\n\n")
-    print(format_muon_table(results))
+    print(format_muon_table(results), end="\n\n")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=("models", "classes"), default=("models", "classes"))
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--seed", type=int, default=0, help="selects the batches, the blocks and the ranks' draws")
+    parser.add_argument("--cache", type=Path, help="a folder that keeps the sampled gradients between runs")
+    parser.add_argument("--save", action="store_true", help="update results/update_error*.json")
+    args = parser.parse_args()
+    if "models" in args.only:
+        report_models(args)
+    if "classes" in args.only:
+        report_classes(args)

@@ -18,7 +18,7 @@ from benchmarks.cluster import (
     sharded_step,
 )
 from benchmarks.cluster.predicted_steps import format_plans, format_ratios, format_steps
-from benchmarks.convergence import finetune_sharded, further_steps, update_error
+from benchmarks.convergence import different_classes, error_by_ranks, finetune_sharded, further_steps, update_error
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
@@ -193,6 +193,9 @@ SUMMARIES = {
         one_machine.format_rows(read_results("one_machine")["steps"]["rows"]), "One machine without NVLink"
     ),
     "further_steps": lambda: further_steps.format_table(read_results("further_steps")),
+    "different_classes": lambda: different_classes.format_table(read_results("different_classes")),
+    "error_by_ranks": lambda: error_by_ranks.format_table(read_results("error_by_ranks")),
+    "class_errors": lambda: update_error.format_classes_table(read_results("update_error_classes")),
     "codec_errors": lambda: format_adamw_errors(update_error.MAIN),
     "eight_bit_errors": lambda: format_adamw_errors(update_error.EIGHT_BITS),
     "four_bit_errors": lambda: format_adamw_errors(update_error.FOUR_BITS),

@@ -32,6 +32,10 @@ def sqrt4(block: int = 32) -> Codec:
     The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
     ``"sqrt8"``, so use it only where the link still limits the step.
 
+    The rounding is deterministic, so a large gradient that cancels only in the mean gets the same error in every step.
+    If the ranks hold different classes of data, this bias can raise the final loss. Then use ``"sqrt8"``, or
+    ``chain(error_feedback(), bucketize(), compress("sqrt4"), average())``.
+
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 2 ceil(numel / block) bytes. The fused kernels need
             an even number.

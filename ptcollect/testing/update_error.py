@@ -42,6 +42,9 @@ def measure_update_error(
     leaves, such as LAMB. If you train with several optimizers, such as Muon and AdamW, call this function once for
     each, with the gradients of its parameters.
 
+    If your ranks hold different data, give each simulated rank batches of one rank's data, or a codec's bias stays
+    hidden. The result does not tell bias, which raises the final loss, from noise, which averages out.
+
     Args:
         pipeline: a pipeline on gradients, or its text for `parse`.
         steps: for each step, a list with one pytree of unscaled gradients per rank; left unchanged. It may be a

@@ -28,6 +28,16 @@ def test_recorded_adamw_update_errors_of_sqrt8_and_sqrt4_are_within_their_limits
     assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
 
 
+def test_bias_is_the_error_that_does_not_average_out_even_if_the_gradients_do():
+    # bfloat16 rounds 257 to 256 and 259 to 260, and holds -255 exactly.
+    def measure(*firsts):
+        steps = [[torch.tensor([first]), torch.tensor([-255.0])] for first in firsts]
+        return update_error.measure_bias('chain(compress("bf16"), all_gather_avg())', steps)
+
+    assert measure(257.0, 257.0) == pytest.approx(0.5)
+    assert measure(257.0, 259.0) == 0
+
+
 def test_a_row_without_results_names_the_command_that_measures_it():
     with pytest.raises(ValueError, match=r"update_error.json has no result for new; run .* update_error --save"):
         update_error.format_adamw_table(read_results("update_error"), {"new": "int8(7)"})
