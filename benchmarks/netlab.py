@@ -33,6 +33,7 @@ from dataclasses import dataclass
 
 TOOLS = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "nsenter": "util-linux", "setpriv": "util-linux"}
 BURST_SECONDS = 2.5e-3  # the burst that an idle link may send at full speed; less slows a gigabit link down
+MIN_BURST = 16_000  # bytes
 GRACE_SECONDS = 10.0  # time for the other ranks to exit after one has failed
 
 
@@ -163,14 +164,14 @@ def _plug_in(switch: int, namespace: int, rank: int) -> None:
         _run(*prefix, "ip", "link", "set", device, "up")
 
 
-def set_own_rate(rate: str) -> None:
+def set_own_rate(rate: str, min_burst: int = MIN_BURST) -> None:
     """Change the rate at which the calling rank of a `shaped_network` sends, up to the rate of that network."""
-    _shape((), "eth0", rate, action="change")
+    _shape((), "eth0", rate, action="change", min_burst=min_burst)
 
 
-def _shape(inside: tuple[str, ...], device: str, rate: str, action: str = "add") -> None:
+def _shape(inside: tuple[str, ...], device: str, rate: str, action: str = "add", min_burst: int = MIN_BURST) -> None:
     """Limit the outgoing traffic of a network device to `rate`."""
-    burst = max(16_000, round(bits_per_second(rate) / 8 * BURST_SECONDS))
+    burst = max(min_burst, round(bits_per_second(rate) / 8 * BURST_SECONDS))
     bucket = ("tbf", "rate", rate, "burst", str(burst), "latency", "100ms")
     _run(*inside, "tc", "qdisc", action, "dev", device, "root", *bucket)
 

@@ -42,6 +42,9 @@ EARLY = {f"{early} early": early for early in (2, 4)}
 CONTENDERS = (*UNLINKED, *EARLY, "sqrt8", "sqrt4", "stock_bf16")
 LINKS = ("500mbit", "200mbit")
 PARTS = ("times", "memory", "codec")
+# With a burst below TCP's 64 KiB segments, tbf splits them and sets a timer for each packet. That work runs on the
+# ranks' cores, so the emulation would slow down whatever computes during a transfer.
+MIN_BURST = 128 * 1024
 
 
 def compute_loss(model: nn.Module, batch: Tensor) -> Tensor:
@@ -143,7 +146,7 @@ def time_steps(links: list[str], repetitions: int, micro_batches: int) -> dict[s
             continue
         first = repetition % len(links)  # so that no link always follows another contender's step
         for link in links[first:] + links[:first]:
-            set_own_rate(link)
+            set_own_rate(link, MIN_BURST)
             seconds[link][name].append(time_step(name, loops[name], sequences, micro_batches))
     return {"seconds": seconds, "equal_replicas": has_equal_replicas(loops["sqrt8"].model)}
 
