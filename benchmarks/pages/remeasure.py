@@ -1,6 +1,6 @@
 """Repeat the manual's measurements and predictions, and update the pages and the README. Needs root and vde.
 
-`direct_call` also needs mpich and mpi4py. It all takes about 110 minutes on an idle machine with two cores and 16 GB.
+`direct_call` also needs mpich and mpi4py. It all takes about 125 minutes on an idle machine with two cores and 16 GB.
 A benchmark that fails or misses a target does not stop the others, and makes the exit code 1.
 """
 

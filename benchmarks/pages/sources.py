@@ -25,6 +25,7 @@ class Source(NamedTuple):
 SITE_CONTENDERS = ("torchft_16", "float32", "int8")
 MEASURED = (
     Source("Training step", "link_speed --save"),
+    Source("Gradient accumulation", "accumulation --save", "times"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
     Source("Direct call", "direct_call --save"),
     Source("Time to a target loss", "race --phases final", "seed [1-9]"),

@@ -18,9 +18,17 @@ from benchmarks.cluster import (
     sharded_step,
 )
 from benchmarks.cluster.predicted_steps import format_plans, format_ratios, format_steps
-from benchmarks.convergence import different_classes, error_by_ranks, finetune_sharded, further_steps, update_error
+from benchmarks.convergence import (
+    different_classes,
+    early_steps,
+    error_by_ranks,
+    finetune_sharded,
+    further_steps,
+    update_error,
+)
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
+from benchmarks.pages import early_micro_batches
 from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
@@ -181,6 +189,10 @@ def format_sources(sources: tuple[Source, ...]) -> str:
 SUMMARIES = {
     "headlines": format_headlines,
     "link_speed": format_link_speed,
+    "accumulation": early_micro_batches.format_times,
+    "accumulation_costs": early_micro_batches.format_costs,
+    "early_steps": lambda: early_steps.format_table(read_results("early_steps")),
+    "early_times_to_loss": early_micro_batches.format_times_to_loss,
     "direct_call": format_direct_call,
     "direct_call_summary": format_direct_call_summary,
     "race": format_race,

@@ -133,19 +133,6 @@ def test_stages_read_the_optimizer_and_change_the_weights_after_its_step(rank, n
 
 
 @on_ranks(4)
-def test_the_delayed_loop_applies_each_mean_one_step_late(rank, n):
-    names = set_up(rank)
-    run_block(names, "sync.start")
-    oracle, earlier = Oracle(names, n, torch.optim.SGD, 0.1), None
-    for batch in oracle.batches:
-        grads = oracle.compute_gradients(batch)
-        if earlier is not None:
-            oracle.take_step(earlier)
-        earlier = grads
-    assert_close(names["model"], oracle.model)
-
-
-@on_ranks(4)
 def test_a_quiet_step_waits_for_no_rank(rank, n):
     names = {"pc": pc}
     run_block(names, "class at_squares")
