@@ -4,7 +4,8 @@
     torchrun --nproc-per-node 4 examples/overlap_accumulation.py book.txt --early 2
 
 Copy `OverlappedLoop`. The rest fine-tunes a language model with it, and needs `pip install transformers`.
-Repeat the command to resume an interrupted run. docs/methods.md says who gains, and how to choose `--early`.
+Repeat the command, with as many ranks, to resume an interrupted run.
+docs/methods.md says who gains, and how to choose `--early`.
 """
 
 from __future__ import annotations
@@ -26,11 +27,12 @@ class OverlappedLoop:
     """Gradient accumulation that applies the mean of each step after `early` micro-batches of the next step.
 
     With ``early=0``, the weights are bitwise those of a loop that waits for each mean. If all micro-batches are early,
-    each mean is applied a whole step late. The mean is clipped to `max_norm`.
+    each mean is applied a whole step late. The mean is clipped to `max_norm`; ``math.inf`` turns that off.
 
     Pass a model without DDP, FSDP2 or `attach`, whose weights are equal on all ranks. Its parameters may be bfloat16,
     frozen beforehand, or unused on some or all ranks. Buffers are not synchronized, and a GradScaler is not supported.
 
+    Between steps, the weights are one update behind. Call `flush` on all ranks before you evaluate or export them.
     Enter `torch.autocast` inside `compute_loss`: around `take_step`, its cache would keep the old weights.
     Any other pipeline call waits for the mean in flight, so average your metrics only now and then.
     """
@@ -47,6 +49,11 @@ class OverlappedLoop:
     ) -> None:
         if early < 0:
             raise ValueError(f"early: expected a number of micro-batches from 0 up, got {early}")
+        if max_norm <= 0:
+            raise ValueError(f"max_norm: expected a positive number, or math.inf for no clipping, got {max_norm}")
+        if pipeline.works_on == "parameters":
+            raise ValueError(f"pipeline: expected one on gradients, got {pipeline}; use pc.attach for local steps")
+        model.zero_grad()
         self.pipeline, self.model, self.optimizer, self.scheduler = pipeline, model, optimizer, scheduler
         self.early, self.max_norm = early, max_norm
         self.params = {name: param for name, param in model.named_parameters() if param.requires_grad}
@@ -74,6 +81,8 @@ class OverlappedLoop:
         if self.mean is None:
             return
         early_grads = self.take_grads()
+        if any(param.grad is not None for group in self.optimizer.param_groups for param in group["params"]):
+            raise ValueError("the optimizer trains a parameter that the loop does not average; build a new loop for it")
         self.put_grads(self.mean)
         nn.utils.clip_grad_norm_(self.params.values(), self.max_norm)
         self.optimizer.step()
@@ -119,20 +128,27 @@ class OverlappedLoop:
 
 
 def save_checkpoint(loop: OverlappedLoop, folder: Path, step: int) -> None:
-    """Write this rank's checkpoint, and delete its others once every rank has written this one."""
+    """Write this rank's checkpoint, and delete its older ones once every rank has written this one."""
     path, unfinished = folder / f"{step}.pt", folder / "unfinished"
     torch.save(loop.state_dict(), unfinished)
     unfinished.replace(path)
     dist.barrier()
-    for other in set(folder.glob("*.pt")) - {path}:
-        other.unlink()
+    for other in list_steps(folder):
+        if other < step:
+            (folder / f"{other}.pt").unlink()
+
+
+def list_steps(folder: Path) -> set[int]:
+    return {int(path.stem) for path in folder.glob("*.pt") if path.stem.isdigit()}
 
 
 def resume(loop: OverlappedLoop, folder: Path) -> int:
     """Load the latest checkpoint that all ranks have, and return its step; 0 if there is none."""
     steps_by_rank: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(steps_by_rank, {int(path.stem) for path in folder.glob("*.pt")})
+    dist.all_gather_object(steps_by_rank, list_steps(folder))
     step = max(set.intersection(*steps_by_rank), default=0)
+    if not step and any(steps_by_rank):
+        print(f"No checkpoint is on all ranks, so training starts anew; they have the steps {steps_by_rank}")
     if step:
         loop.load_state_dict(torch.load(folder / f"{step}.pt"))
     return step

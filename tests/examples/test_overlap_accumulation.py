@@ -155,11 +155,12 @@ def test_ranks_resume_from_the_latest_checkpoint_that_all_have(rank, n):
     loop, resumed = build(Net()), build(Net())
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        (folder / "best.pt").touch()
         assert example.resume(loop, folder) == 0
         for step, batches in enumerate(draw_batches(rank)[:2], 1):
             loop.take_step(batches.unbind(), loop.model)
             example.save_checkpoint(loop, folder, step)
-        assert [path.name for path in folder.iterdir()] == ["2.pt"]
+        assert sorted(path.name for path in folder.iterdir()) == ["2.pt", "best.pt"]
         if rank == 0:  # rank 1 was killed before it had written this step
             (folder / "3.pt").touch()
         assert example.resume(resumed, folder) == 2
@@ -171,3 +172,22 @@ def test_ranks_resume_from_the_latest_checkpoint_that_all_have(rank, n):
 def test_a_negative_number_of_early_micro_batches_raises():
     with pytest.raises(ValueError, match="early: expected a number of micro-batches from 0 up, got -1"):
         build_loop("sqrt8", Net(), early=-1)
+
+
+def test_a_pipeline_on_weights_and_a_norm_of_zero_raise():
+    with pytest.raises(ValueError, match="pipeline: expected one on gradients"):
+        build_loop("recipes.diloco(2)", Net(), early=1)
+    with pytest.raises(ValueError, match=r"max_norm: expected a positive number, or math\.inf"):
+        example.OverlappedLoop(pc.parse("sqrt8"), Net(), None, None, early=1, max_norm=0)
+
+
+@on_ranks(2)
+def test_earlier_gradients_are_cleared_and_a_layer_that_is_unfrozen_later_raises(rank, n):
+    model, batches = Net(), draw_batches(rank)
+    model(batches[0, 0]).backward()
+    loop = build_loop("dense", model, early=1)
+    assert model.hidden.weight.grad is None
+    model.frozen.requires_grad_()
+    loop.take_step(batches[0].unbind(), model)
+    with pytest.raises(ValueError, match="trains a parameter that the loop does not average"):
+        loop.flush()
