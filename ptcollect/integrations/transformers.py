@@ -67,8 +67,8 @@ class SyncCallback(TrainerCallback):
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
         self._postponed: list[Callable[[], None]] | None = None
         """The saves to run at the end of the step; None except between backward and that end."""
-        self._loop: tuple[str, str] | None = None
-        """The function that runs the training loop."""
+        self._loop = "", ""
+        """The file and the name of the function that runs the training loop."""
         if self.pipeline is not None:
             _resume_from_complete_checkpoints()
 
