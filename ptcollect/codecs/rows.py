@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import torch
 from torch import Tensor
 
@@ -41,7 +43,7 @@ def round_rows(codec: Codec, rows: Tensor, out: Tensor) -> Tensor:
 
 @cache_by_codec
 def _resize_blocks(codec: Codec, block: int) -> Codec:
-    return codec._resize_blocks(block)
+    return replace(codec, block=block)  # type: ignore[call-arg]  # it is resizable
 
 
 def _round_flat(codec: Codec, rows: Tensor, out: Tensor) -> None:

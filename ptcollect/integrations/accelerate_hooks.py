@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.checkpoint import PerRank
-from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.errors import warn_caller
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.binding import MetricsLog
 from ptcollect.integrations.part_files import commit_draft, make_key, remove_parts, write_draft
@@ -89,20 +89,23 @@ class AcceleratorHooks:
         latest = {self._entries[number].name: number for number in ordered}
         return {number: handles[number] for number in sorted(latest.values())}
 
-    def _explain_unsaved(self, handles: dict[int, Attachment]) -> str:
-        """Return a message if a handle has state that another handle of its model keeps out of checkpoints."""
+    def _is_registered(self, handle: Attachment) -> bool:
+        return any(handle is (x._handle if isinstance(x, PerRank) else x) for x in self._accelerator._custom_objects)
+
+    def _warn_of_unsaved(self, handles: dict[int, Attachment]) -> None:
+        """Warn if a handle has state that another handle of its model keeps out of checkpoints."""
         owners = self._select_checkpointed(handles)
         models = {(self._entries[number].name, self._entries[number].trial) for number in owners}
-        registered = [x._handle if isinstance(x, PerRank) else x for x in self._accelerator._custom_objects]
         for number, handle in handles.items():
             entry = self._entries[number]
-            is_saved = number in owners or any(each is handle for each in registered)
+            is_saved = number in owners or self._is_registered(handle)
             if entry.has_state and not is_saved and (entry.name, entry.trial) in models:
-                return (
-                    f"a checkpoint holds the state of one handle for each model, so it lacks that of {handle!r}; call "
-                    "accelerator.register_for_checkpointing() with that handle"
+                warn_caller(
+                    "ptcollect: a checkpoint holds the state of one handle for each model, so it lacks that of "
+                    f"{handle!r}, and does not resume it; call accelerator.register_for_checkpointing() with that "
+                    "handle. This is harmless if you save and load its state_dict yourself",
+                    RuntimeWarning,
                 )
-        return ""
 
     def _collect_released(self) -> None:
         if any(entry.held is None and entry.find_handle() for entry in self._entries.values()):
@@ -121,8 +124,7 @@ class AcceleratorHooks:
         return result
 
     def _save_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if problem := self._explain_unsaved(self._list_handles()):
-            warn_caller(f"ptcollect: load_state will refuse this checkpoint, because {problem}", RuntimeWarning)
+        self._warn_of_unsaved(self._list_handles())
         # A subclass or a patch may upload the folder before its own function returns.
         is_plain = getattr(method, "__globals__", {}).get("__name__") == "accelerate.accelerator"
         actions: list[Callable[[], None]] = []
@@ -161,14 +163,20 @@ class AcceleratorHooks:
         if any(entry.has_state for entry in self._entries.values()):  # otherwise, one rank may load alone
             common = set.intersection(*gather_objects(set(handles)))
             handles = {number: handle for number, handle in handles.items() if number in common}
-        if problem := self._explain_unsaved(handles):
-            raise PipelineError(f"load_state: {problem}")
+        self._warn_of_unsaved(handles)
         for number, handle in self._select_checkpointed(handles).items():
             entry = self._entries[number]
-            handle.reset()
-            load = resume if entry.has_state else refuse_saved_state
-            load(handle, self._checkpoint, entry.name)
+            if not self._is_loaded_by_accelerate(handle, entry):
+                handle.reset()
+                load = resume if entry.has_state else refuse_saved_state
+                load(handle, self._checkpoint, entry.name)
             entry.metrics = MetricsLog(weakref.proxy(handle), handle._steps, entry.name)
+
+    def _is_loaded_by_accelerate(self, handle: Attachment, entry: _Entry) -> bool:
+        """Return whether only accelerate's own files hold the state, as in 0.12 beside a later, stateless handle."""
+        if not entry.has_state or not self._is_registered(handle):
+            return False
+        return not any(gather_objects(Path(self._checkpoint, entry.name).exists()))
 
     def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         metrics: dict[str, float] = {}

@@ -2,18 +2,21 @@
 
 A framework loads one rank's settings into all ranks, with the user's edits. A parameter pipeline then restores each
 rank's own, which differ if a GradScaler has skipped steps. A loaded value that no rank has saved is therefore an edit.
+If the framework has loaded no optimizer, the schedule is merely at its start, which alone is no edit.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 # Those of wrappers that take **kwargs, and those that torch's schedulers add.
 _USUAL_KEYS = {"lr", "weight_decay", "betas", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+_PROGRESS_KEYS = {"last_epoch", "_step_count", "_last_lr", "_schedulers"}  # of torch's schedulers
 
 
 class SettingKey(NamedTuple):
@@ -38,14 +41,18 @@ class Settings:
         for name, scheduler in schedulers.items():
             if isinstance(state := scheduler.state_dict(), dict):
                 values |= {SettingKey(name, 0, key): value for key, value in state.items()}
-        self._values = values
+        self._values, self._had_state = values, _has_state(optimizers)
         self.texts = {place: text for place, value in values.items() if (text := _describe(value))}
         """The values in a form that ranks can exchange and compare."""
 
     def restore_edits(self, saved_texts: Iterable[Mapping[SettingKey, str]]) -> None:
         """Set each value again that is in none of `saved_texts`, the `texts` that the ranks have saved."""
         saved = {item for texts in saved_texts for item in texts.items()}
-        for place, _ in self.texts.items() - saved:
+        edits = [place for place, _ in self.texts.items() - saved]
+        was_unloaded = not self._had_state and _has_state(self._optimizers)
+        if was_unloaded and all(map(self._is_progress, edits)):
+            return
+        for place in edits:
             value = self._values[place]
             if isinstance(place.owner, int):
                 self._optimizers[place.owner].param_groups[place.group][place.key] = value
@@ -53,12 +60,25 @@ class Settings:
                 scheduler = self._schedulers[place.owner]
                 scheduler.load_state_dict(scheduler.state_dict() | {place.key: value})
 
+    def _is_progress(self, place: SettingKey) -> bool:
+        """Return whether a scheduler's steps change the value at `place`."""
+        if isinstance(place.owner, str):
+            return place.key in _PROGRESS_KEYS
+        origin = {"lr": "initial_lr", "momentum": "max_momentum", "betas": "max_momentum"}.get(place.key)
+        return origin in self._optimizers[place.owner].param_groups[place.group]
+
+
+def _has_state(optimizers: list[Any]) -> bool:
+    return any(getattr(optimizer, "state", None) for optimizer in optimizers)
+
 
 def _list_setting_keys(optimizer: Any) -> set[str]:
     """Return the keys of a group that are known to be settings. Others may be state, such as a count of steps."""
-    constructors = [vars(kind)["__init__"] for kind in type(optimizer).__mro__[:-1] if "__init__" in vars(kind)]
-    arguments = {name for each in constructors for name in inspect.signature(each).parameters}
-    return (arguments | _USUAL_KEYS) - {"params"}
+    keys = set(_USUAL_KEYS)
+    for kind in type(optimizer).__mro__[:-1]:
+        with suppress(TypeError, ValueError):  # a compiled class may have no signature
+            keys.update(inspect.signature(kind.__init__).parameters)  # type: ignore[misc]
+    return keys - {"params"}
 
 
 def _describe(value: object) -> str:

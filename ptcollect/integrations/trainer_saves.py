@@ -7,6 +7,9 @@ method, in two of its steps:
    and the ranks wait for each other.
 2. ``save_to_json``, which completes the checkpoint on the ranks that write weights. The Trainer then uploads it, and
    deletes older ones.
+
+A subclass's own method may call neither before it uploads, so the rank adds its part after ``save_model`` already.
+After a scheduled save the ranks wait once more, so that ``on_save`` finds the whole checkpoint on every rank.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from transformers import Trainer
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.part_files import SUBFOLDER, commit_draft, remove_parts, save_part, write_draft
+from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state
 from ptcollect.integrations.trainer_checkpoints import place_marker, remove_markers
 
@@ -54,7 +58,7 @@ class TrainerSave:
         self._is_model_only = args.save_only_model
         self._deletes_on_each_node = bool(args.save_total_limit and args.save_on_each_node)
         self._old_markers = old_markers if self._writes_weights else ()
-        self._is_joint, self._is_requested = is_scheduled, is_requested
+        self._is_scheduled, self._is_joint, self._is_requested = is_scheduled, is_scheduled, is_requested
         self._has_part = has_state(handle.pipeline) and not self._is_model_only
         self._draft: str | None = None
         self._filled_folders: set[Path] = set()
@@ -62,15 +66,24 @@ class TrainerSave:
 
     def run(self, save: Callable[[], None]) -> None:
         """Call `save`, the Trainer's method with its arguments."""
-        trainer = self._trainer
         if self._is_model_only and not self._writes_weights:  # this rank writes nothing, and may have no disk
             save()
+        else:
+            self._write_files(save)
+        if not self._is_scheduled:
             return
+        self._trainer.accelerator.wait_for_everyone()
+        if has_state(self._handle.pipeline):  # `_has_part` may differ by rank
+            self._fill_final_folder()
+
+    def _write_files(self, save: Callable[[], None]) -> None:
+        trainer = self._trainer
         place_marker(self._folder, self._rank)
         if self._has_part:  # now, because a subclass may swap other weights in
             self._draft = write_draft(self._handle, self._folder.parent, f"_{SUBFOLDER}-")
         with ExitStack() as undo:
             undo.callback(wrap_method(trainer, "store_flos", self._note_collective))
+            undo.callback(wrap_method(trainer, "save_model", self._save_weights))
             undo.callback(wrap_method(trainer, "_save_rng_state", self._save_rank_files))
             undo.callback(wrap_method(trainer.state, "save_to_json", self._save_last_file))
             save()
@@ -80,10 +93,24 @@ class TrainerSave:
         self._remove_markers()
         self._wait(self._count_barriers())
 
+    def _fill_final_folder(self) -> None:
+        """Add the parts again if a subclass has staged the checkpoint. It may have copied only the Trainer's files."""
+        was_staged = self._has_part and self._folder not in self._filled_folders
+        if any(gather_objects(was_staged and self._folder.is_dir())):
+            self._add_part(self._folder)
+            self._trainer.accelerator.wait_for_everyone()
+
     def _note_collective(self, store_flos: Any) -> None:
         store_flos()
         if self._is_requested and getattr(store_flos, "__func__", None) is Trainer.store_flos:
             self._is_joint = True  # it has gathered from all ranks, so all of them are saving
+
+    def _save_weights(self, save_model: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = save_model(*args, **kwargs)
+        output_dir = args[0] if args else kwargs.get("output_dir")
+        if output_dir and Path(output_dir) == self._folder:
+            self._add_part(self._folder)
+        return result
 
     def _save_rank_files(self, save_rng_state: Callable[..., None], output_dir: str, *args: Any, **kwargs: Any) -> None:
         self._add_part(Path(output_dir))

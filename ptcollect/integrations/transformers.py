@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import logging
 import sys
 from collections.abc import Callable, Iterator
@@ -43,10 +44,10 @@ class SyncCallback(TrainerCallback):
     When training ends, all ranks have the same model. With a parameter pipeline it turns off
     ``average_tokens_across_devices``, whose collective would make local steps wait.
 
-    ``enable_jit_checkpoint`` saves when the running step has ended. If the pipeline has state, so does any other save
-    that is requested during the optimizer's step, unless ``train()`` has raised.
-    A checkpoint that was written without the callback
-    starts a fresh state, if it lies in a folder that the callback has not used.
+    A save that is requested during the optimizer's step, as by ``enable_jit_checkpoint``, is written when that step has
+    ended. It is written at once if ``train()`` has raised, or if a signal handler saves under a stateless pipeline.
+    A checkpoint that was written without the callback starts a fresh state, if it lies in a folder that the callback
+    has not used.
 
     Args:
         pipeline: a pipeline, or its text for `parse`. With None or ``"off"``, the callback does nothing.
@@ -152,9 +153,11 @@ class SyncCallback(TrainerCallback):
 
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         is_training = self._is_training()  # an exception leaves the ranks at different places
-        if is_training and self._postponed is not None and has_state(handle.pipeline):
+        # A signal handler may exit, so it waits only if the pipeline's state is a step ahead of the weights.
+        must_wait = is_training and (has_state(handle.pipeline) or not _is_in_signal_handler())
+        if must_wait and self._postponed is not None:
             logging.getLogger("ptcollect").warning(
-                "the checkpoint is written when this step has ended, because the state is a step ahead of the weights"
+                "the checkpoint is written when this step has ended, so that it resumes exactly"
             )
             self._postponed.append(functools.partial(self._save, handle, trainer, method, *args, **kwargs))
             return
@@ -221,13 +224,34 @@ def _resume_from_complete_checkpoints() -> None:
 
     @functools.wraps(get_last_checkpoint)
     def choose_checkpoint(folder: str) -> Any:
-        caller = sys._getframe(1)
-        is_train = caller.f_code.co_name == "train" and _is_train_frame(caller)  # a callback may ask on one rank alone
-        callbacks = caller.f_locals["self"].callback_handler.callbacks if is_train else ()
+        trainer = _find_resuming_trainer(sys._getframe(1))
+        callbacks = () if trainer is None else trainer.callback_handler.callbacks
         is_ours = any(isinstance(each, SyncCallback) and each.pipeline is not None for each in callbacks)
         return find_checkpoint(folder) if is_ours else get_last_checkpoint(folder)
 
     transformers.trainer.get_last_checkpoint = choose_checkpoint
+
+
+def _find_resuming_trainer(caller: FrameType) -> Any:
+    """Return the Trainer whose ``train()`` asks for its checkpoint; None for a callback, which may ask on one rank."""
+    frame = next(_list_train_frames(), None)
+    if frame is None or frame.f_code.co_name != "train":
+        return None
+    is_asking = frame is caller or frame.f_locals["resume_from_checkpoint"] is True  # perhaps through a wrapper
+    return frame.f_locals["self"] if is_asking else None
+
+
+def _is_in_signal_handler() -> bool:
+    """Return whether a running function has received the frame below it, as Python passes it to a signal handler."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None:
+        names, rest, _, values = inspect.getargvalues(frame)
+        extra = values.get(rest or "")
+        arguments = [*map(values.get, names), *(extra if isinstance(extra, tuple) else ())]
+        if any(argument is frame.f_back for argument in arguments):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _list_train_frames() -> Iterator[FrameType]:

@@ -2,7 +2,6 @@
 
 import copy
 import gc
-import io
 import os
 import pickle
 import weakref
@@ -215,20 +214,42 @@ def nest_in_containers(params):
 
 
 @on_ranks(2, container=(nn.ParameterList, nest_in_containers))
-def test_parameters_in_a_dropped_container_stay_attached_until_they_are_dropped(rank, n, container):
-    with count_collections():
-        param = nn.Parameter(torch.zeros(3))
-        handle = weakref.ref(pc.attach("dense", container([param])))
-        gc.collect()
+def test_our_collections_spare_a_temporary_container_of_the_same_trial(rank, n, container):
+    with count_collections() as collections:
+        param, (model, optimizer) = nn.Parameter(torch.zeros(3)), build()
+        pc.attach("dense", container([param]))
+        pc.attach("sqrt8", model, optimizer)
+        train(model, optimizer, rank)
         (param * (1.0 + rank)).sum().backward()
-        assert param.grad.tolist() == [1.5] * 3
+        assert len(collections) == 2
+    assert param.grad.tolist() == [1.5] * 3
 
-        torch.save({"x": param}, file := io.BytesIO())
-        assert b"ptcollect." not in file.getvalue()
-        assert torch.equal(torch.load(io.BytesIO(file.getvalue()), weights_only=True)["x"], param)
-        del param
-        gc.collect()
-        assert handle() is None
+
+@on_ranks(2)
+def test_trials_on_containers_are_freed_although_they_keep_their_loss(rank, n):
+    class Trial:
+        def __init__(self):
+            self.params = nn.ParameterDict({"x": torch.zeros(3)})
+            pc.attach("dense", self.params, weight=lambda: len(self.params))
+            self.loss = self.params["x"].sum()
+            self.loss.backward()
+
+    with count_collections():
+        trials = [weakref.ref(Trial()) for _ in range(TRIALS)]
+        assert list_alive(trials[:-1]) == []
+
+
+@on_ranks(2, has_trained=(False, True))
+def test_a_part_of_a_dropped_container_can_be_attached_again(rank, n, has_trained):
+    with count_collections():
+        params = [nn.Parameter(torch.zeros(3)) for _ in range(2)]
+        pc.attach("dense", nn.ParameterList(params))
+        if has_trained:
+            sum(params).sum().backward()
+        handle, params[0].grad = pc.attach("dense", nn.ParameterList(params[:1])), None
+        (params[0] * (1.0 + rank)).sum().backward()
+        handle.remove()
+    assert params[0].grad.tolist() == [1.5] * 3
 
 
 @on_ranks(2, kind=("stateless", "diloco"), is_removed=(False, True))
@@ -245,15 +266,6 @@ def test_parameters_that_outlive_their_module_warn_unless_it_was_removed(rank, n
         torch.func.functional_call(template, params, torch.ones(8)).sum().backward()
     torch.func.functional_call(template, params, torch.ones(8)).sum().backward()  # it warns only once
     assert params["1.bias"].grad.tolist() == [2.0] * 8
-
-
-@on_ranks(2)
-def test_a_new_container_of_the_same_parameters_replaces_a_dropped_one(rank, n):
-    param = nn.Parameter(torch.zeros(3))
-    for stage, pipeline in enumerate(("dense", "bf16"), start=1):
-        pc.attach(pipeline, nn.ParameterList([param]))
-        (param * (1.0 + rank)).sum().backward()
-        assert param.grad.tolist() == [1.5 * stage] * 3
 
 
 @on_ranks(2)

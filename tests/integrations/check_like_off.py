@@ -100,11 +100,17 @@ def trainer_callback_requests_a_save_and_gathers(sync):
     return run_trainer(sync, request, collect, save_total_limit=1), steps
 
 
-def trainer_callback_saves_within_a_step(sync):
+def trainer_signal_handler_saves_within_a_step_and_exits(sync):
+    def save_and_exit(*_):
+        trainer._save_checkpoint(trainer.model, None)
+        raise SystemExit
+
     trainer = make_trainer("out", sync, save_strategy="no")
-    save = call_on("on_optimizer_step", lambda step, _: step == 2 and trainer._save_checkpoint(trainer.model, None))
-    trainer.add_callback(save)
-    trainer.train()
+    trainer.add_callback(call_on("on_optimizer_step", lambda step, _: step == 2 and signal.raise_signal(2)))
+    signal.signal(signal.SIGINT, save_and_exit)
+    with suppress(SystemExit):
+        trainer.train()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def trainer_saves_after_an_interrupt_in_the_optimizer(sync):

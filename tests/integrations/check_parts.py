@@ -7,6 +7,7 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import accelerate
 import lightning.pytorch as pl
@@ -130,15 +131,69 @@ def check_a_subclass_with_its_own_train_skips_an_interrupted_save_and_saves_afte
     assert find_checkpoint(folder) == str(folder / "checkpoint-5")
 
 
-def check_the_first_rank_finds_all_files_when_a_save_has_ended(folder):
+@cases(slow_rank=in_turn([0, 1]), is_model_only=(False, True))
+def check_every_rank_finds_all_files_when_a_save_has_ended(folder, slow_rank, is_model_only):
     class Slow(transformers.Trainer):
-        def _save_scaler(self, output_dir):
-            time.sleep(0.2 * rank())
+        def _save_checkpoint(self, model, trial):
+            with mock.patch.object(self.state, "save_to_json", delay(self.state.save_to_json)):
+                super()._save_checkpoint(model, trial)
 
-    counts = []
-    count = call_on("on_save", lambda step, _: counts.append(len(list(folder.glob(f"checkpoint-{step}/rng_*")))))
-    train(make_trainer(folder, "sqrt8", count, trainer_class=Slow))
-    assert counts == [2, 2]
+        def _save_scaler(self, output_dir):
+            delay(super()._save_scaler)(output_dir)
+
+    def delay(function):
+        return lambda path: (time.sleep(0.2 * (rank() == slow_rank)), function(path))
+
+    seen = []
+    look = call_on("on_save", lambda step, _: seen.append(sorted((folder / f"checkpoint-{step}").glob("*"))))
+    train(make_trainer(folder, "sqrt8", look, trainer_class=Slow, max_steps=4, save_only_model=is_model_only))
+    assert seen == [sorted((folder / "checkpoint-4").iterdir())]
+
+
+@cases(pipeline=("sqrt8", "int8"))
+def check_a_callbacks_save_within_a_step_keeps_the_previous_checkpoint(folder, pipeline):
+    trainer = make_trainer(folder, pipeline)
+    save = call_on("on_optimizer_step", lambda step, _: step == 4 and trainer._save_checkpoint(trainer.model, None))
+    trainer.add_callback(save)
+    expected = train(trainer)
+    for step in (4, 5):
+        assert torch.equal(train(make_trainer(folder / "again", pipeline), folder / f"checkpoint-{step}"), expected)
+
+
+@cases(subclass=("uploads within its own save", "copies the files from scratch"))
+def check_a_subclass_that_copies_its_checkpoint_copies_the_state(folder, subclass):
+    class Uploading(transformers.Trainer):
+        def _save_checkpoint(self, model, trial):
+            self.save_model("out/checkpoint-4", _internal_call=True)
+            self._save_optimizer_and_scheduler("out/checkpoint-4")
+            dist.barrier()
+            if self.args.should_save:
+                self.state.save_to_json("out/checkpoint-4/trainer_state.json")
+                shutil.copytree("out/checkpoint-4", "remote")
+            dist.barrier()
+
+    class Copying(transformers.Trainer):
+        def _save_checkpoint(self, model, trial):
+            with mock.patch.object(self.args, "output_dir", "scratch"):
+                super()._save_checkpoint(model, trial)
+            dist.barrier()
+            if self.args.should_save:
+                shutil.copytree("scratch/checkpoint-4", "out/checkpoint-4", ignore=shutil.ignore_patterns("ptcollect"))
+
+    kind, checkpoint = (Uploading, "remote") if "uploads" in subclass else (Copying, "out/checkpoint-4")
+    cancel = call_on("on_step_end", lambda step, control: setattr(control, "should_save", step == 4))
+    with use_disks(folder, "shared"):
+        sync = SyncCallback(DILOCO)
+        expected = train(make_trainer("out", None, cancel, sync, trainer_class=kind))
+        assert torch.equal(train(make_trainer("again", "diloco"), checkpoint), expected)
+
+
+def check_a_wrapper_of_get_last_checkpoint_still_skips_an_interrupted_save(folder):
+    expected = train(make_trainer(folder, "int8"))
+    (folder / "checkpoint-8" / "trainer_state.json").unlink(missing_ok=True)
+    trainer, inner = make_trainer(folder, "int8"), transformers.trainer.get_last_checkpoint
+    with mock.patch.object(transformers.trainer, "get_last_checkpoint", lambda path: inner(str(path))):
+        assert torch.equal(train(trainer, True), expected)
 
 
 @cases(limit=(None, 1))
@@ -408,17 +463,31 @@ def check_two_handles_on_one_model_resume_exactly(folder, second):
 
     if second == "int8":
         run = build(registers=False)
-        with record_warnings("load_state will refuse this checkpoint") as caught:
-            run.accelerator.save_state(str(folder / "refused"))
-        assert len(caught) == 1
-        dist.barrier()
-        with pytest.raises(pc.PipelineError, match=r"lacks that of attach.*diloco.* call accelerator.register_for_"):
-            run.accelerator.load_state(str(folder / "refused"))
+        with record_warnings("a checkpoint holds the state of one handle") as caught:
+            run.accelerator.save_state(str(folder / "partial"))
+            dist.barrier()
+            run.accelerator.load_state(str(folder / "partial"))
+        assert ["lacks that of attach" in str(each) and "diloco" in str(each) for each in caught] == [True, True]
     run = build(registers=second == "int8")
     assert not is_replicated(run.train(0, 4))
     run.accelerator.save_state(str(folder))
     dist.barrier()
     resumed = build(registers=second == "int8")
+    resumed.accelerator.load_state(str(folder))
+    assert torch.equal(resumed.train(4, 8), run.train(4, 8))
+
+
+def check_a_registered_handle_resumes_from_accelerates_files_alone(folder):
+    """0.12 wrote no other copy of the state if a stateless handle followed."""
+    run, resumed = Run("diloco"), Run("diloco")
+    for each in (run, resumed):
+        each.accelerator.register_for_checkpointing(each.handle)
+    run.train(0, 4)
+    run.accelerator.save_state(str(folder))
+    dist.barrier()
+    if rank() == 0:
+        shutil.rmtree(folder / "ptcollect")
+    dist.barrier()
     resumed.accelerator.load_state(str(folder))
     assert torch.equal(resumed.train(4, 8), run.train(4, 8))
 

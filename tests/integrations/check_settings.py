@@ -1,11 +1,13 @@
 """Checks that under DiLoCo, a setting that is changed for a resume wins, and that ranks keep their own otherwise."""
 
+from functools import partial, partialmethod
 from pathlib import Path
 
 import accelerate
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
+import transformers
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 import ptcollect as pc
@@ -13,8 +15,9 @@ from benchmarks.harness.trainers import rank
 from ptcollect.integrations import lightning
 from tests.integrations.accelerate_runs import Run
 from tests.integrations.cases import PIPELINES, Net, cases, make_batch, use_disks
-from tests.integrations.check_like_off import ROWS
+from tests.integrations.check_like_off import ROWS, TrainerEvents
 from tests.integrations.lightning_runs import fit
+from tests.integrations.trainer_runs import make_trainer, train
 
 DILOCO = PIPELINES["diloco"]
 EDITS = {"lr": 1e-4, "weight_decay": 0.5, "betas": (0.5, 0.6)}
@@ -47,6 +50,34 @@ def check_lightning_keeps_an_edit_and_each_ranks_other_settings(folder, gather, 
     fit(lightning.SyncCallback(DILOCO, gather=gather), Settings(), ModelCheckpoint(folder, "{step}"), max_epochs=1)
     fit(lightning.SyncCallback(DILOCO, gather=gather), Settings(), checkpoint=folder / "step=4.ckpt", edit=edit)
     assert seen == 4 * [own] + 4 * [own | edits]
+
+
+class PresetAdamW(torch.optim.AdamW):
+    __init__ = partialmethod(torch.optim.AdamW.__init__, betas=(0.9, 0.95))
+
+
+@cases(schedule=("exponential", "one cycle"))
+def check_an_unchanged_resume_needs_no_optimizer_from_the_framework(folder, schedule):
+    class Custom(transformers.Trainer):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            self.optimizer = PresetAdamW(self.model.parameters(), 0.03)
+            self.lr_scheduler = schedules[schedule](self.optimizer)
+
+    def run(out, checkpoint=None):
+        recorder = TrainerEvents()
+        train(make_trainer(out, "diloco", recorder, trainer_class=Custom), checkpoint)
+        return [settings for settings in recorder.events if len(settings) == 3]
+
+    schedules = {
+        "exponential": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.8),
+        "one cycle": partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.03, total_steps=9),
+    }
+    expected = run(folder)[4:]
+    (folder / "checkpoint-4" / "optimizer.pt").unlink(missing_ok=True)
+    dist.barrier()
+    steps = 4 if schedule == "exponential" else 1  # without that file, the Trainer restarts the scheduler's count
+    assert run(folder / "again", folder / "checkpoint-4")[:steps] == expected[:steps]
 
 
 class Counting(torch.optim.SGD):

@@ -264,7 +264,7 @@ ELSEWHERE = {
     "check_a_checkpoint_that_was_converted_to_bf16_resumes_without_a_warning",
     "since the previous fit()": "integrations/check_parts.py::"
     "check_a_second_fit_starts_from_the_weights_that_lightning_has_loaded",
-    "load_state will refuse": "integrations/check_parts.py::check_two_handles_on_one_model_resume_exactly",
+    "and does not resume it": "integrations/check_parts.py::check_two_handles_on_one_model_resume_exactly",
     "when a CUDA graph is replayed": "cuda/test_graphs.py::test_training_with_replays_equals_eager_training",
     "ignores that the GPUs are in": "gpu/test_shard_nodes.py::test_a_non_hierarchical_reducer_on_two_nodes_warns_once",
     "launches every message": "gpu/test_average.py::"

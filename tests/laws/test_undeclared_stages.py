@@ -428,19 +428,36 @@ def test_a_log_that_is_declared_to_be_no_option_leaves_the_blocks_resizable(rank
     codec = logged()
     means = build_mean(codec)([torch.full((70,), 2.0 + rank), torch.full((3,), 1e-4 * (1 + rank))])
     torch.testing.assert_close(means, [torch.full((70,), 2.5), torch.full((3,), 1.5e-4)], rtol=0.01, atol=0)
-    assert (2.0 + rank in codec.peaks) == (rank in logging_ranks and log is list)
+
+
+@pytest.mark.parametrize("log", [list, dict])
+def test_a_codec_with_short_blocks_keeps_them_and_its_log(log):
+    @dataclass(frozen=True, repr=False)
+    class logged(by_largest):
+        scale_shared_by = "block"
+        block: int = 64
+        widths: object = field(default_factory=log, init=False, compare=False)
+
+        def quantised(self, rows):
+            self.widths.append(rows.shape[1]) if log is list else self.widths.update({rows.shape[1]: 1})
+            return super().quantised(rows)
+
+    codec, grads = logged(), [torch.full((3,), 2.0), torch.full((3,), 1e-4)]
+    for _ in range(2):
+        codec.widths.clear()
+        torch.testing.assert_close(pc.simulate(build_mean(codec), [grads] * 2).trees[0], grads, rtol=0.01, atol=0)
+    assert set(codec.widths) == {64}
 
 
 def test_a_list_that_a_codec_derives_from_its_block_is_not_shared_with_a_resized_copy():
     @dataclass(frozen=True, repr=False)
     class tabled(by_largest):
         scale_shared_by = "block"
-        table: list = field(init=False, compare=False)
-
-        def __post_init__(self):
-            vars(self)["table"] = [1.0] * self.block
+        table: list = field(default_factory=list, init=False, compare=False)
 
         def quantised(self, rows):
+            if not self.table:
+                self.table.extend([1.0] * self.block)
             assert len(self.table) == self.block
             return super().quantised(rows)
 

@@ -277,6 +277,7 @@ def attach_to_a_second_container_of_the_same_parameters(rank, n):
     pc.attach(MEAN, first)
     del first
     gc.collect()
-    pc.attach(MEAN, nn.ParameterList([weight]))
+    handle = pc.attach(MEAN, nn.ParameterList([weight]))
     (weight * (1.0 + rank)).sum().backward()
+    handle.remove()
     assert weight.grad.tolist() == [[(n + 1) / 2] * 2]
