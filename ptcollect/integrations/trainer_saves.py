@@ -24,7 +24,6 @@ from transformers import Trainer
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.part_files import SUBFOLDER, commit_draft, remove_parts, save_part, write_draft
-from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state
 from ptcollect.integrations.trainer_checkpoints import place_marker, remove_markers
 
@@ -62,22 +61,23 @@ class TrainerSave:
         self._has_part = has_state(handle.pipeline) and not self._is_model_only
         self._draft: str | None = None
         self._filled_folders: set[Path] = set()
-        self._barriers = 0
+        self._barriers, self._has_last_file = 0, False
 
     def run(self, save: Callable[[], None]) -> None:
         """Call `save`, the Trainer's method with its arguments."""
-        if self._is_model_only and not self._writes_weights:  # this rank writes nothing, and may have no disk
-            save()
-        else:
+        try:
             self._write_files(save)
-        if not self._is_scheduled:
-            return
-        self._trainer.accelerator.wait_for_everyone()
-        if has_state(self._handle.pipeline):  # `_has_part` may differ by rank
-            self._fill_final_folder()
+        except Exception:
+            if self._has_last_file:  # a later step, such as an upload, has failed, and the program may continue
+                self._end_save()
+            raise
+        self._end_save()
 
     def _write_files(self, save: Callable[[], None]) -> None:
         trainer = self._trainer
+        if self._is_model_only and not self._writes_weights:  # this rank writes nothing, and may have no disk
+            save()
+            return
         place_marker(self._folder, self._rank)
         if self._has_part:  # now, because a subclass may swap other weights in
             self._draft = write_draft(self._handle, self._folder.parent, f"_{SUBFOLDER}-")
@@ -93,11 +93,13 @@ class TrainerSave:
         self._remove_markers()
         self._wait(self._count_barriers())
 
-    def _fill_final_folder(self) -> None:
-        """Add the parts again if a subclass has staged the checkpoint. It may have copied only the Trainer's files."""
-        was_staged = self._has_part and self._folder not in self._filled_folders
-        if any(gather_objects(was_staged and self._folder.is_dir())):
-            self._add_part(self._folder)
+    def _end_save(self) -> None:
+        if not self._is_scheduled:
+            return
+        self._trainer.accelerator.wait_for_everyone()
+        if has_state(self._handle.pipeline):  # `_has_part` may differ by rank
+            if self._folder.is_dir():  # a subclass that has staged it may have copied only the Trainer's files
+                self._add_part(self._folder)
             self._trainer.accelerator.wait_for_everyone()
 
     def _note_collective(self, store_flos: Any) -> None:
@@ -112,14 +114,15 @@ class TrainerSave:
             self._add_part(self._folder)
         return result
 
-    def _save_rank_files(self, save_rng_state: Callable[..., None], output_dir: str, *args: Any, **kwargs: Any) -> None:
+    def _save_rank_files(self, save_rng_state: Callable[..., Any], output_dir: str, *args: Any, **kwargs: Any) -> Any:
         self._add_part(Path(output_dir))
-        save_rng_state(output_dir, *args, **kwargs)
+        result = save_rng_state(output_dir, *args, **kwargs)
         if self._writes_weights:
             self._wait(min(self._count_barriers(), 1))
         else:
             self._remove_markers()
             self._wait(self._count_barriers())
+        return result
 
     def _save_last_file(self, save_to_json: Callable[[str], None], json_path: str) -> None:
         folder = Path(json_path).parent
@@ -130,6 +133,7 @@ class TrainerSave:
             self._add_part(folder)
         save_to_json(json_path)
         if is_checkpoint:
+            self._has_last_file = True
             self._remove_markers()
         if is_checkpoint and self._barriers:  # without a first barrier, the other ranks are not waiting here
             self._wait(self._count_barriers())

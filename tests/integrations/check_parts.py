@@ -165,9 +165,9 @@ def check_a_subclass_that_copies_its_checkpoint_copies_the_state(folder, subclas
     class Uploading(transformers.Trainer):
         def _save_checkpoint(self, model, trial):
             self.save_model("out/checkpoint-4", _internal_call=True)
-            self._save_optimizer_and_scheduler("out/checkpoint-4")
             dist.barrier()
             if self.args.should_save:
+                self._save_optimizer_and_scheduler("out/checkpoint-4")
                 self.state.save_to_json("out/checkpoint-4/trainer_state.json")
                 shutil.copytree("out/checkpoint-4", "remote")
             dist.barrier()
@@ -186,6 +186,24 @@ def check_a_subclass_that_copies_its_checkpoint_copies_the_state(folder, subclas
         sync = SyncCallback(DILOCO)
         expected = train(make_trainer("out", None, cancel, sync, trainer_class=kind))
         assert torch.equal(train(make_trainer("again", "diloco"), checkpoint), expected)
+
+
+@cases(pipeline=("sqrt8", "int8"), is_model_only=(False, True))
+def check_training_continues_after_a_failed_upload_on_one_rank(folder, pipeline, is_model_only):
+    class Uploading(transformers.Trainer):
+        def _save_checkpoint(self, model, trial):
+            super()._save_checkpoint(model, trial)
+            if rank() == 0:
+                raise ConnectionError
+
+        def _maybe_log_save_evaluate(self, *args, **kwargs):
+            with suppress(ConnectionError):
+                super()._maybe_log_save_evaluate(*args, **kwargs)
+            self.control.should_save = False
+
+    final = train(make_trainer(folder, pipeline, trainer_class=Uploading, save_only_model=is_model_only))
+    assert torch.equal(final, train_uninterrupted(pipeline))
+    assert find_checkpoint(folder) == str(folder / "checkpoint-8")
 
 
 def check_a_wrapper_of_get_last_checkpoint_still_skips_an_interrupted_save(folder):

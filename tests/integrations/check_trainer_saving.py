@@ -1,6 +1,6 @@
 """Checks how the Hugging Face Trainer saves checkpoints: interrupted saves, rotation, and saves on only one rank."""
 
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -110,12 +110,7 @@ def check_all_parts_exist_before_rotation(folder):
         parts.extend(sorted(path.name for path in (folder / "checkpoint-4" / "ptcollect").iterdir()))
         interrupt()
 
-    class Tolerant(transformers.Trainer):
-        def _save_checkpoint(self, model, trial):
-            with suppress(InterruptedError):  # the other rank waits for the end of this save
-                super()._save_checkpoint(model, trial)
-
-    trainer = make_trainer(folder, "diloco", call_on("on_save", interrupt), trainer_class=Tolerant, save_total_limit=1)
+    trainer = make_trainer(folder, "diloco", call_on("on_save", interrupt), save_total_limit=1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(*ROTATION, list_parts_and_fail)
         with pytest.raises(InterruptedError, match="the save was interrupted"):
