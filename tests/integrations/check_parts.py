@@ -297,9 +297,43 @@ def check_lightning_resumes_from_the_merged_folders_of_its_ranks(folder, disks):
 
     with use_disks(folder, disks):
         expected = fit_weights(lightning.SyncCallback(DILOCO, gather=False), Report())
-        assert not list(Path().iterdir())
+        assert not list(Path().rglob("*.pt*"))
         resumed = fit_weights(lightning.SyncCallback(DILOCO, gather=False), checkpoint=folder / "merged0" / "run.ckpt")
     assert torch.equal(resumed, expected)
+
+
+@cases(own_directory=("is kept", "is deleted"))
+def check_lightning_resumes_from_rank_0s_path_on_separate_disks(folder, own_directory):
+    class Saver(pl.Callback):
+        def on_train_epoch_end(self, trainer, module):
+            own = Path(f"rank{rank()}")
+            own.mkdir(exist_ok=True)
+            trainer.save_checkpoint(own / f"epoch{trainer.current_epoch}.ckpt")
+            if rank() == 1 and own_directory == "is deleted":
+                shutil.rmtree(own)
+
+    with use_disks(folder, "separate"):
+        expected = fit_weights(lightning.SyncCallback(DILOCO, gather=False), Saver())
+        if rank() == 1:
+            Path("rank0").mkdir(exist_ok=True)
+            shutil.copy(folder / "disk0/rank0/epoch0.ckpt", "rank0")
+        resumed = fit_weights(lightning.SyncCallback(DILOCO, gather=False), checkpoint="rank0/epoch0.ckpt")
+    assert torch.equal(resumed, expected)
+
+
+@cases(disks=("shared", "separate"))
+def check_an_overwritten_checkpoint_keeps_one_step_in_each_directory(folder, disks):
+    class Saver(pl.Callback):
+        def on_train_epoch_end(self, trainer, module):
+            Path(f"rank{rank()}").mkdir(exist_ok=True)
+            for _ in range(2):
+                trainer.save_checkpoint(f"rank{rank()}/last.ckpt")
+
+    with use_disks(folder, disks):
+        fit(lightning.SyncCallback(DILOCO, gather=False), Saver())
+        steps = sorted(str(path) for path in Path().glob("*/*.ptcollect/*"))
+    has_copy = disks == "separate" and rank() == 1
+    assert steps == ["rank0/last.ckpt.ptcollect/step-8"] + ["rank1/last.ckpt.ptcollect/step-8"] * has_copy
 
 
 @cases(disks=("shared", "separate"), fails=in_turn([True, False]))
