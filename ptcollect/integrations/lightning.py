@@ -21,13 +21,7 @@ from ptcollect.foundation.options import LossScale
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import MetricsLog, bind, check_options, is_off, run_averaged
-from ptcollect.integrations.lightning_folders import (
-    Copies,
-    name_folder,
-    remove_leftovers,
-    remove_with_folder,
-    save_with_folder,
-)
+from ptcollect.integrations.lightning_folders import name_folder, remove_with_folder, save_with_folder
 from ptcollect.integrations.parts import gather_objects, load_parts
 from ptcollect.integrations.resuming import has_state, load_state, report_fresh_state
 from ptcollect.integrations.weight_samples import choose_names, lies_outside, sample_weights
@@ -157,7 +151,6 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
         self._uses_folder = has_state(self.pipeline) and (is_sharded or not gathers)
-        self._copies: Copies = {}
         if self._uses_folder:  # also for saves after training; callbacks are not told a checkpoint's path
             for name, around in ("save_checkpoint", self._save_with_folder), ("remove_checkpoint", remove_with_folder):
                 self._folder_hooks.callback(wrap_method(trainer.strategy, name, partial(around, trainer)))
@@ -186,7 +179,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         if self.handle is None or not self._uses_folder or "callbacks" not in checkpoint:  # as with weights_only
             save_file()
         else:
-            save_with_folder(self.handle, trainer, filepath, save_file, self._copies)
+            save_with_folder(self.handle, trainer, filepath, save_file)
 
     def _resume(self, handle: Attachment, trainer: Any) -> None:
         path, step = trainer.ckpt_path, trainer.global_step
@@ -246,7 +239,6 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             return
         self.handle.finish()
         self.handle.remove()
-        remove_leftovers(trainer, self._copies)
         if runs_on_weights(self.handle.pipeline):
             params = self.handle._claim.parameters
             self._final_sample = sample_weights(params, choose_names(params))

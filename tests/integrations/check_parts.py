@@ -283,21 +283,18 @@ def check_training_ends_with_the_best_model(folder, disks, stop):
 
 
 @cases(disks=("shared", "separate"))
-def check_lightning_resumes_from_the_merged_folders_of_its_ranks(folder, disks):
+def check_lightning_resumes_from_the_merged_folders_of_its_nodes(folder, disks):
     class Report(pl.Callback):
-        """Saves as Ray Train's callback does."""
-
         def on_train_epoch_end(self, trainer, module):
-            own = Path(f"rank{rank()}")
-            own.mkdir()
-            trainer.save_checkpoint(own / "run.ckpt")
-            shutil.copytree(own, folder / f"merged{trainer.current_epoch}", dirs_exist_ok=True)
-            shutil.rmtree(own)
+            trainer.save_checkpoint("upload/run.ckpt")
+            if rank() == 0 or disks == "separate":
+                shutil.copytree("upload", folder / f"merged{trainer.current_epoch}", dirs_exist_ok=True)
+                shutil.rmtree("upload")
             dist.barrier()
 
     with use_disks(folder, disks):
         expected = fit_weights(lightning.SyncCallback(DILOCO, gather=False), Report())
-        assert not list(Path().rglob("*.pt*"))
+        assert not list(Path().iterdir())
         resumed = fit_weights(lightning.SyncCallback(DILOCO, gather=False), checkpoint=folder / "merged0" / "run.ckpt")
     assert torch.equal(resumed, expected)
 
@@ -322,18 +319,17 @@ def check_lightning_resumes_from_rank_0s_path_on_separate_disks(folder, own_dire
 
 
 @cases(disks=("shared", "separate"))
-def check_an_overwritten_checkpoint_keeps_one_step_in_each_directory(folder, disks):
+def check_lightning_leaves_the_directories_of_other_ranks_alone(folder, disks):
     class Saver(pl.Callback):
+        """Rank 0 alone decides that the second checkpoint is the best."""
+
         def on_train_epoch_end(self, trainer, module):
-            Path(f"rank{rank()}").mkdir(exist_ok=True)
-            for _ in range(2):
-                trainer.save_checkpoint(f"rank{rank()}/last.ckpt")
+            trainer.save_checkpoint("best/run.ckpt" if (rank(), trainer.current_epoch) == (0, 1) else "last/run.ckpt")
 
     with use_disks(folder, disks):
         fit(lightning.SyncCallback(DILOCO, gather=False), Saver())
         steps = sorted(str(path) for path in Path().glob("*/*.ptcollect/*"))
-    has_copy = disks == "separate" and rank() == 1
-    assert steps == ["rank0/last.ckpt.ptcollect/step-8"] + ["rank1/last.ckpt.ptcollect/step-8"] * has_copy
+    assert steps == ["best/run.ckpt.ptcollect/step-8", "last/run.ckpt.ptcollect/step-4"]
 
 
 @cases(disks=("shared", "separate"), fails=in_turn([True, False]))

@@ -1,4 +1,4 @@
-"""Tests examples/ray_train.py on real Ray, on two nodes with separate disks. `make test-ray` runs this.
+"""Tests examples/ray_train.py and Lightning on real Ray, on two nodes with separate disks. `make test-ray` runs this.
 
 PTCOLLECT_RAY_MODEL may name the folder of a pretrained model, in place of a tiny one.
 """
@@ -31,18 +31,33 @@ def save_tiny_model(folder):
     return folder
 
 
-@needs_namespaces
-@pytest.mark.timeout(1500)
-def test_a_job_whose_worker_is_killed_ends_with_the_weights_of_an_uninterrupted_one(tmp_path):
+def run_on_cluster(script, *arguments):
+    """Return what `script` has written to outcomes.json."""
     pytest.importorskip("ray", reason="needs Ray, which `make test-ray` installs if it has a wheel for this Python")
-    model = os.environ.get("PTCOLLECT_RAY_MODEL") or save_tiny_model(tmp_path)
     here = Path(__file__).parent
     paths = os.pathsep.join([str(ROOT), str(ROOT / "examples"), *map(os.path.abspath, sys.path)])
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # the paths of Ray's sockets must be short
-        job = [sys.executable, here / "restarted_job.py", folder, model, "sqrt8", DILOCO]
+        job = [sys.executable, here / script, folder, *arguments]
         command = ["bash", here / "cluster.sh", sys.executable, folder, *job]
         subprocess.run(command, check=True, env=os.environ | {"PYTHONPATH": paths})
-        outcomes = json.loads(Path(folder, "outcomes.json").read_text())
+        return json.loads(Path(folder, "outcomes.json").read_text())
+
+
+@needs_namespaces
+@pytest.mark.timeout(900)
+def test_lightning_resumes_from_the_checkpoint_that_rays_callback_reports():
+    outcome = run_on_cluster("lightning_job.py", DILOCO)
+    assert outcome["disks"] == 2
+    assert outcome["parts"] == ["group0-rank0-of-2.pt", "group0-rank1-of-2.pt"]
+    assert outcome["leftovers"] == []
+    assert outcome["distance"] == 0
+
+
+@needs_namespaces
+@pytest.mark.timeout(1500)
+def test_a_job_whose_worker_is_killed_ends_with_the_weights_of_an_uninterrupted_one(tmp_path):
+    model = os.environ.get("PTCOLLECT_RAY_MODEL") or save_tiny_model(tmp_path)
+    outcomes = run_on_cluster("restarted_job.py", model, "sqrt8", DILOCO)
     for outcome in outcomes.values():
         assert outcome["disks"] == 2
         assert outcome["first_steps"] == [0, 0, 4, 4]
