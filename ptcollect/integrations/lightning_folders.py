@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.integrations.part_files import open_folder, save_part
@@ -21,8 +23,7 @@ def name_folder(checkpoint: Any) -> str:
 def save_with_folder(handle: Attachment, trainer: Any, filepath: Any, save_file: Callable[[], None]) -> None:
     """Write this rank's part, and then call `save_file`, which writes the checkpoint at `filepath` on rank 0."""
     strategy, current = trainer.strategy, f"step-{trainer.global_step}"
-    first_path = strategy.broadcast(filepath)  # Lightning ignores the paths of the other ranks
-    folder = name_folder(filepath if _is_reported_to_ray(trainer, filepath) else first_path)
+    folder = _choose_folder(trainer, filepath)
     save_part(handle, f"{folder}/{current}")
     strategy.barrier()
     save_file()
@@ -52,14 +53,34 @@ def remove_with_folder(trainer: Any, remove_file: Callable[[Any], None], filepat
         _remove_path(*open_folder(name_folder(filepath)))
 
 
+def _choose_folder(trainer: Any, filepath: Any) -> str:
+    """Return the folder beside rank 0's path, which is the only one that Lightning uses. All ranks must call this.
+
+    Ray Train's callback merges the directories of all ranks, so a rank on another disk uses its own directory.
+    """
+    is_reported, marker = _is_reported_to_ray(trainer, filepath), None
+    if is_reported and trainer.is_global_zero:
+        marker = Path(f"{filepath}.{uuid4().hex}")  # unique, because a killed run may have left its directories
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
+    path, marker = trainer.strategy.broadcast((filepath, marker))
+    if marker is None:
+        return name_folder(path)
+    if is_reported and not marker.exists():
+        path = Path(filepath).with_name(Path(path).name)
+    trainer.strategy.barrier()
+    if trainer.is_global_zero:
+        marker.unlink()
+    return name_folder(path)
+
+
 def _is_reported_to_ray(trainer: Any, filepath: Any) -> bool:
-    """Return whether `filepath` belongs to Ray Train's callback, which merges the directories of all ranks."""
+    """Return whether `filepath` is in the temporary directory of a ``RayTrainReportCallback``."""
     for callback in trainer.callbacks:
-        prefix = getattr(callback, "tmpdir_prefix", None)
-        # A subclass that overrides this method may report the directory of rank 0 alone.
-        module = getattr(callback.on_train_epoch_end, "__module__", None) or ""
-        if prefix and module.startswith("ray.train.") and str(filepath).startswith(f"{prefix}/"):
-            return True
+        if any(kind.__module__.startswith("ray.train.") for kind in type(callback).__mro__):
+            prefix = getattr(callback, "tmpdir_prefix", None)
+            if prefix and str(filepath).startswith(f"{prefix}/"):
+                return True
     return False
 
 

@@ -2,10 +2,11 @@
 
     lightning_job.py FOLDER PIPELINE
 
-It writes FOLDER/outcomes.json.
+It runs on one node and on two, and writes FOLDER/outcomes.json.
 """
 
 import json
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -33,6 +34,15 @@ class Model(pl.LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=1e-2)
 
 
+class Report(RayTrainReportCallback):
+    """Also records the parts in the directory of rank 0, before Ray merges the directories."""
+
+    def on_train_end(self, trainer, module):
+        trainer.save_checkpoint(f"{self.tmpdir_prefix}/final/run.ckpt")
+        self.own_files = sorted(path.name for path in Path(self.tmpdir_prefix, "final").rglob("*") if path.is_file())
+        shutil.rmtree(f"{self.tmpdir_prefix}/final", ignore_errors=True)
+
+
 def fit(pipeline, callbacks, checkpoint=None):
     generator = torch.Generator().manual_seed(ray.train.get_context().get_world_rank())
     batches = torch.utils.data.DataLoader(torch.randn(20, 16, generator=generator), batch_size=4)
@@ -52,7 +62,7 @@ def fit(pipeline, callbacks, checkpoint=None):
 
 
 def compare_runs(config):
-    expected = fit(config["pipeline"], [RayTrainReportCallback()])
+    expected = fit(config["pipeline"], [report := Report()])
     first = Path(ray.train.get_all_reported_checkpoints()[0].checkpoint.path)
     resumed = fit(config["pipeline"], [], first / "checkpoint.ckpt")
     disk = Path(tempfile.gettempdir())
@@ -65,17 +75,24 @@ def compare_runs(config):
         "parts": sorted(path.name for path in first.rglob("*.pt")),
         "leftovers": [path for paths in leftovers for path in paths],
         "distance": max(distances),
+        "own_files": report.own_files,
     }
     if ray.train.get_context().get_world_rank() == 0:
-        Path(config["folder"], "outcomes.json").write_text(json.dumps(outcome))
+        Path(config["folder"], f"{config['placement']}.json").write_text(json.dumps(outcome))
 
 
 if __name__ == "__main__":
     folder, pipeline = sys.argv[1:]
     ray.init(_node_ip_address="127.0.0.2")
-    TorchTrainer(
-        compare_runs,
-        train_loop_config={"folder": folder, "pipeline": pipeline},
-        scaling_config=ScalingConfig(num_workers=2, placement_strategy="STRICT_SPREAD"),
-        run_config=RunConfig(storage_path=f"{folder}/storage"),
-    ).fit()
+    outcomes = {}
+    for placement in "STRICT_PACK", "STRICT_SPREAD":
+        TorchTrainer(
+            compare_runs,
+            train_loop_config={"folder": folder, "pipeline": pipeline, "placement": placement},
+            scaling_config=ScalingConfig(
+                num_workers=2, resources_per_worker={"CPU": 0.5}, placement_strategy=placement
+            ),
+            run_config=RunConfig(name=placement, storage_path=f"{folder}/storage"),
+        ).fit()
+        outcomes[placement] = json.loads(Path(folder, f"{placement}.json").read_text())
+    Path(folder, "outcomes.json").write_text(json.dumps(outcomes))

@@ -46,11 +46,16 @@ def run_on_cluster(script, *arguments):
 @needs_namespaces
 @pytest.mark.timeout(900)
 def test_lightning_resumes_from_the_checkpoint_that_rays_callback_reports():
-    outcome = run_on_cluster("lightning_job.py", DILOCO)
-    assert outcome["disks"] == 2
-    assert outcome["parts"] == ["group0-rank0-of-2.pt", "group0-rank1-of-2.pt"]
-    assert outcome["leftovers"] == []
-    assert outcome["distance"] == 0
+    outcomes = run_on_cluster("lightning_job.py", DILOCO)
+    shared, separate = outcomes["STRICT_PACK"], outcomes["STRICT_SPREAD"]
+    parts = ["group0-rank0-of-2.pt", "group0-rank1-of-2.pt"]
+    assert (shared["disks"], separate["disks"]) == (1, 2)
+    for outcome in shared, separate:
+        assert outcome["parts"] == parts
+        assert outcome["leftovers"] == []
+        assert outcome["distance"] == 0
+    assert shared["own_files"] == [*parts, "run.ckpt"]  # a program may upload the directory of rank 0 alone
+    assert separate["own_files"] == [parts[0], "run.ckpt"]
 
 
 @needs_namespaces
