@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import queue
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Container
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -20,6 +21,14 @@ def in_thread(function: Callable[[], T], name: str) -> Future[T]:
     outcome.thread = threading.Thread(target=fulfil, args=(outcome, function), name=name, daemon=True)
     outcome.thread.start()
     return outcome
+
+
+def join_threads(names: Container[str], seconds: float) -> None:
+    """Wait up to `seconds` in total for the threads with one of the `names` to end."""
+    deadline = time.monotonic() + seconds
+    for thread in threading.enumerate():
+        if thread.name in names and thread.is_alive():  # one that is only starting cannot be joined
+            thread.join(max(deadline - time.monotonic(), 0))
 
 
 class _JoiningFuture(Future[T]):

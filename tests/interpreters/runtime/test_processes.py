@@ -97,6 +97,24 @@ def test_a_process_exits_cleanly_with_calls_in_flight(rank: int, n: int, how: st
     ctypes.pythonapi.Py_Exit(0)  # as a script ends
 
 
+@on_ranks(2, ends={0: 0, 1: 0})
+def test_the_exit_handlers_wait_for_a_thread_that_is_connecting(rank: int, n: int):
+    """A thread that returns from torch while the interpreter shuts down aborts the process."""
+
+    def is_connecting() -> bool:
+        return any(thread.name == "ptcollect connect" for thread in threading.enumerate())
+
+    if rank == 0:  # rank 1 never joins this call
+        RING.start(torch.ones(2))
+        while not is_connecting():
+            time.sleep(0.01)
+        time.sleep(1)  # by now the thread pauses for long between its polls
+        atexit._run_exitfuncs()
+        assert not is_connecting()
+    dist.barrier()
+    ctypes.pythonapi.Py_Exit(0)
+
+
 @on_ranks(2)
 def test_a_keyboard_interrupt_in_a_stage_propagates_out_of_backward(rank: int, n: int):
     def stopped(tree: Any) -> Any:
