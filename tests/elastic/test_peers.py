@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
+import time
 from datetime import timedelta
 
 import pytest
@@ -87,7 +89,19 @@ def test_survivors_of_a_lost_peer_continue_in_a_new_group():
         assert "(c)" in message or "(a)" in message or "(b)" in message
 
 
+def announce_connecting(store):
+    while not any(thread.name == "ptcollect connect" for thread in threading.enumerate()):
+        time.sleep(0.01)
+    store.set("b is connecting", "")
+
+
 def wait_for_absent_peer(rank: int, n: int) -> str:
+    # A rank that arrives after its peer has given up starts a new attempt, so rank 0 waits for rank 1.
+    store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
+    if rank == 0:
+        store.wait(["b is connecting"])
+    else:
+        threading.Thread(target=announce_connecting, args=(store,), daemon=True).start()
     peers = make_peers(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
     with pytest.raises(pc.PeerLostError, match="could not connect to all 3 ranks") as caught:
         pc.ring_reduce()(torch.ones(2), group=peers)
