@@ -1,5 +1,0 @@
-"""Alias of `python -m benchmarks recipes`."""
-
-from harness.alias import run_benchmark
-
-run_benchmark("recipes")
