@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
 import torch
 
 from ptcollect.adapters.checkpoint import PerRank, find_position, find_slot, make_checkpoint
-from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.adapters.model.ranks import find_peers, find_ranks_along
 from ptcollect.adapters.sample_weights import GradientScaling
 from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.watch.model_check import ModelCheck
 from ptcollect.adapters.watch.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.dtensors import shard_of
@@ -29,6 +31,7 @@ from ptcollect.transforms.error_feedback import list_span_keepers
 
 NO_STATE: State = {}
 """The state of a stateless pipeline."""
+_created: Counter[frozenset[int]] = Counter()  # the number of handles, by the ranks that have created them
 
 
 class Handle:
@@ -40,6 +43,9 @@ class Handle:
     """The number of steps that this handle has synchronized."""
     twins = 1
     """How many groups hold the same state, because DDP averages their gradients."""
+    step_check: ModelCheck | None = None
+    is_paused = False
+    """Whether the loop is inside this handle's ``no_sync()``."""
 
     def __init__(self, pipeline: Pipeline, options: RunOptions) -> None:
         Options.read(options | {"weight": None}, reads_scale=False)  # callable options may work only during training
@@ -122,6 +128,7 @@ class GradientHandle(Handle):
     _span_keepers: Sequence[str] = ()
     scaling: GradientScaling | None = None
     """The scaling that applies the ``weight`` option, if a wrapper averages before the pipeline does."""
+    _serial: tuple[frozenset[int], int] | None = None
 
     def __init__(self, pipeline: Pipeline, options: RunOptions, *, keeps_spans: bool = False) -> None:
         super().__init__(pipeline, options)
@@ -129,6 +136,22 @@ class GradientHandle(Handle):
             self._span_keepers = keepers
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
+
+    def take_number(self) -> None:
+        """Number this handle, so that the consistency check can tell it from another with the same shapes."""
+        if ranks := find_ranks_along([None], self._options["group"]):
+            _created[ranks] += 1
+            self._serial = ranks, _created[ranks]
+
+    @property
+    def number(self) -> int | None:
+        """How many handles are newer on the same ranks. Earlier ones do not count, as a rank may have had more."""
+        return None if self._serial is None else _created[self._serial[0]] - self._serial[1]
+
+    def watch_steps(self, owner: str, model: torch.nn.Module | None, params: Leaves) -> None:
+        """Check the optimizer steps on `params`, the parameters of `model` that the pipeline averages."""
+        if len(self.peers) > 1 and self._options["check"] != "off":
+            self.step_check = ModelCheck(owner, self, model, params, self.peers)
 
     @property
     def _lacks_samples(self) -> bool:
@@ -181,6 +204,8 @@ class GradientHandle(Handle):
         """Stop following backward passes and optimizer steps."""
         self.step_state.stop()
         self.drift.stop()
+        if self.step_check is not None:
+            self.step_check.stop()
 
 
 def init_state(pipeline: Pipeline, like: Leaves, state: State | None = None) -> State:

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch import frozen_gradients
+from ptcollect.adapters.watch import comparison
 from tests.adapters.replicas import assert_close
 from tests.support.ranks import on_ranks
 
@@ -72,11 +72,10 @@ def freeze_after_backward(rank):
 
 
 @on_ranks(2)
-def test_a_frozen_gradient_is_skipped_with_one_warning(rank, n):
+def test_a_frozen_gradient_is_skipped_and_its_step_raises(rank, n):
     model = freeze_after_backward(rank)
-    with pytest.warns(RuntimeWarning, match="'bias' was frozen, so its gradient was not averaged"):
+    with pytest.raises(pc.TreeMismatchError, match=r"'bias'.*was frozen"):
         sync_and_step(model, model.parameters())
-    sync_and_step(model, model.parameters())
     assert (model.weight.grad.tolist(), model.bias.grad.item()) == ([[1.5, 1.5]], rank + 1)
 
 
@@ -103,9 +102,11 @@ def test_frozen_parameters_that_differ_warn_once(rank, n):
 def test_a_frozen_gradient_of_zeros_does_not_warn_and_is_rarely_read(rank, n):
     model = freeze_after_backward(rank)
     model.zero_grad(set_to_none=False)
-    with mock.patch.object(frozen_gradients, "are_zero", wraps=frozen_gradients.are_zero) as read:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    with mock.patch.object(comparison, "_sample", wraps=comparison._sample) as read:
         for _ in range(40):
-            sync_and_step(model, model.parameters())
+            pc.sync_grads("dense", model)
+            optimizer.step()
     assert read.call_count == 6
 
 

@@ -239,14 +239,15 @@ def test_waiting_on_a_future_queued_behind_another_module_raises(rank, n):
 
 
 @on_ranks(2, change=("add", "unfreeze"), given=(False, True), unused=in_turn([False, True]))
-def test_warning_names_a_parameter_added_or_unfrozen_after_ddp_was_built(rank, n, change, given, unused):
+def test_the_step_names_a_parameter_added_or_unfrozen_after_ddp_was_built(rank, n, change, given, unused):
     model = build_model()
     model[1].bias.requires_grad_(change == "add")
     ddp = DistributedDataParallel(model, find_unused_parameters=unused)
     model.append(nn.PReLU()) if change == "add" else model[1].bias.requires_grad_()
     ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN, ddp if given else None))
-    with pytest.warns(RuntimeWarning, match="'3.weight' has a" if change == "add" else "'1.bias' has a"):
-        compute_loss(ddp, 0, rank).backward()
+    compute_loss(ddp, 0, rank).backward()
+    with pytest.raises(pc.TreeMismatchError, match="'3.weight'" if change == "add" else "'1.bias'"):
+        torch.optim.SGD(model.parameters(), lr=0.1).step()
 
 
 @on_ranks(2, 3)
@@ -327,13 +328,17 @@ def test_ddp_bucket_is_sent_whole_only_if_parameters_keep_separate_quantization_
     torch.testing.assert_close(torch.stack([row.grad for row in ddp.module.rows]), 1.5 * x, rtol=0.02, atol=0)
 
 
-def test_a_topk_hook_warns_only_if_it_would_select_from_whole_buckets():
-    topk = pc.chain(pc.compress(pc.codecs.topk(0.01)), pc.all_gather_avg())
-    with pytest.warns(RuntimeWarning, match=r"may never train; write as_ddp_hook\(pipeline, module\)"):
-        pc.as_ddp_hook(topk)
-    pc.as_ddp_hook(topk, torch.nn.Linear(2, 1))
-    pc.as_ddp_hook(pc.partition({"*": topk}))
-    pc.as_ddp_hook("sqrt8")
+@on_ranks(2)
+def test_a_topk_hook_without_its_module_selects_from_each_parameter_or_raises(rank, n):
+    topk = pc.chain(pc.compress(pc.codecs.topk(0.25)), pc.all_gather_avg())
+    with pytest.raises(pc.PipelineError, match=r"might never train; omit bucketize\(\)"):
+        pc.as_ddp_hook(pc.chain(pc.bucketize(), topk))
+    ddp = DistributedDataParallel(Sums())
+    ddp.register_comm_hook(None, pc.as_ddp_hook(topk))
+    x = torch.outer(10.0 ** -torch.arange(10), torch.linspace(1, 2, 20))
+    ddp(x * (1 + rank)).backward()
+    expected = 1.5 * x * (torch.arange(20) >= 15)
+    torch.testing.assert_close(torch.stack([row.grad for row in ddp.module.rows]), expected, rtol=0.01, atol=0)
 
 
 @on_ranks(2)

@@ -8,12 +8,12 @@ from torch.nn.parallel import DistributedDataParallel
 import ptcollect as pc
 from ptcollect.adapters.watch.drift import DriftCheck
 from tests.adapters import layouts
-from tests.adapters.replicas import MEAN, build_diloco, build_model, build_sgd, compute_loss, take_step, train
-from tests.support.ranks import in_turn, on_ranks
+from tests.adapters.replicas import MEAN, build_model, build_sgd, compute_loss, take_step, train
+from tests.support.ranks import on_ranks
 
 
 def train_with_drift(model, rank, after_backward=lambda: None, steps=40):
-    """Train with rank 1 halving its learning rate after step 10, and return the warning messages."""
+    """Train with rank 1 changing its weights after step 10, and return the warning messages."""
     optimizer = build_sgd(model)
     with layouts.record_warnings() as texts:
         for step in range(steps):
@@ -22,7 +22,8 @@ def train_with_drift(model, rank, after_backward=lambda: None, steps=40):
             after_backward()
             optimizer.step()
             if (step, rank) == (10, 1):
-                optimizer.param_groups[0]["lr"] /= 2
+                for param in model.parameters():
+                    param.detach().mul_(0.5)
     return texts
 
 
@@ -105,19 +106,6 @@ def train_with_temperature(model, optimizer, temperature, rank, after_backward=l
             after_backward()
             optimizer.step()
     return texts
-
-
-@on_ranks(2, layout=("plain", "ddp", "fsdp"), when=("before", "after"), on_weights=in_turn([False, True]))
-def test_warning_names_a_trained_parameter_outside_the_model(rank, n, layout, when, on_weights):
-    model, temperature = layouts.build(layout), nn.Linear(1, 1, bias=False)
-    optimizer = build_sgd(model)
-    if when == "before":
-        optimizer.add_param_group({"params": temperature.parameters()})
-    pc.attach(build_diloco(3) if on_weights and layout != "fsdp" else MEAN, model, optimizer)
-    if when == "after":
-        optimizer.add_param_group({"params": temperature.parameters()})
-    (text,) = train_with_temperature(model, optimizer, temperature, rank)
-    assert "trains param_groups[1]['params'][0] of shape (1, 1), which is outside the model" in text
 
 
 @on_ranks(2, by=("ddp", "attach", "sync_grads", "frozen"))

@@ -1,4 +1,4 @@
-"""Tests of loops that pass pipeline state explicitly: step counting, and the warning for an ignored new state."""
+"""Tests of loops that pass pipeline state explicitly: step counting, and the error for an ignored new state."""
 
 import copy
 
@@ -7,7 +7,6 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from tests.adapters.layouts import record_warnings
 from tests.adapters.replicas import MEAN, build_model, build_sgd, compute_loss
 from tests.support.gathering import gather_objects
 from tests.support.ranks import in_turn, on_ranks
@@ -40,16 +39,18 @@ def take_step(model, step):
 
 
 @on_ranks(2, name=CALLS, kept=(None, 0, 2), as_module=in_turn([True, False]))
-def test_ignoring_the_returned_state_warns_once(rank, n, name, kept, as_module):
+def test_ignoring_the_returned_state_raises(rank, n, name, kept, as_module):
     (sync, pipeline), model = CALLS[name], build_model()
-    state = None if kept is None else pipeline.init(model)
-    with record_warnings() as texts:
+
+    def train():
+        state = None if kept is None else pipeline.init(model)
         for step in range(14):
             take_step(model, step)
             after = sync(pipeline, model if as_module else model.named_parameters(), state)
             state = after if step < (kept or 0) else state
-    assert len(texts) == 1
-    assert f"keep the result: state = {sync.__name__}(" in texts[0]
+
+    with pytest.raises(pc.PipelineError, match=rf"keep the result: state = {sync.__name__}\("):
+        train()
 
 
 @on_ranks(2, name=CALLS)

@@ -8,7 +8,6 @@ import copy
 import re
 import warnings
 from functools import partial
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -69,31 +68,6 @@ def attach_new(pipeline, build_optimizer=build_sgd, wrap=lambda model: model, **
     return model, optimizer, pc.attach(pipeline, model, optimizer, **options)
 
 
-@on_ranks(2, cause=("assigned_gradients", "module_inside_ddp"))
-def test_gradients_that_bypass_the_hooks_warn(rank, n, cause):
-    model, optimizer, handle = attach_new(MEAN, wrap=DistributedDataParallel if "ddp" in cause else lambda x: x)
-    module, params = getattr(model, "module", model), list(model.parameters())
-
-    def run_loop(synchronize):
-        for step in range(20):
-            loss = compute_loss(module, step, rank)
-            if cause == "assigned_gradients":
-                for param, grad in zip(params, torch.autograd.grad(loss, params), strict=True):
-                    param.grad = grad
-            else:
-                loss.backward()
-            synchronize()
-            optimizer.step()
-            optimizer.zero_grad()
-
-    with expect_one_warning(rf"{SILENT}.*Call remove\(\).*otherwise use sync_grads"):
-        run_loop(lambda: None)
-    handle.remove()
-    module.load_state_dict(build_model().state_dict())
-    run_loop(lambda: pc.sync_grads(MEAN, module))
-    assert_close(module, Reference(n).train(range(20)).models[rank])
-
-
 @on_ranks(2)
 def test_weight_updates_without_an_optimizer_warn(rank, n):
     pipeline = build_diloco(3)
@@ -115,38 +89,6 @@ def test_weight_updates_without_an_optimizer_warn(rank, n):
         update(step)
         state = pc.sync_params(pipeline, model, state)
     assert_close(model, Reference(n, 3, OUTER_LR).train(range(20)).models[rank])
-
-
-@on_ranks(2)
-def test_swapping_parameter_tensors_after_attach_warns(rank, n):
-    model, optimizer, handle = attach_new(MEAN)
-    with mock.patch("torch.__future__._swap_module_params_on_conversion", True):
-        model.load_state_dict(build_model(seed=1).state_dict())
-    with expect_one_warning(f"{SILENT}.*Attach again after swapping"):
-        train(model, optimizer, 20)
-    handle.remove()
-    pc.attach(MEAN, model, optimizer)
-    reference = Reference(n, model=model)
-    train(model, optimizer, 10)
-    assert_close(model, reference.train(range(10)).models[rank])
-
-
-@on_ranks(2, steps_before=(0, 5))
-def test_unfreezing_a_parameter_after_ddp_was_built_warns(rank, n, steps_before):
-    module = build_model()
-    module[2].bias.requires_grad_(False)
-    model, optimizer = DistributedDataParallel(module), build_sgd(module)
-    handle = pc.attach(MEAN, model, optimizer)
-    train(model, optimizer, steps_before)
-    module[2].bias.requires_grad_(True)
-    with expect_one_warning(r"2\.bias' is trained and not synchronized.*wrap the model again, and attach again"):
-        train(model, optimizer, 20)
-    handle.remove()
-    model = DistributedDataParallel(module)
-    pc.attach(MEAN, model, optimizer)
-    module.load_state_dict(build_model().state_dict())
-    train(model, optimizer, 10)
-    assert_close(module, Reference(n).train(range(10)).models[rank])
 
 
 @on_ranks(2)
@@ -308,7 +250,7 @@ def test_manually_assigned_gradients_of_a_sharded_model_warn(rank, n, shape):
     with expect_one_warning(SILENT):
         for _ in range(12):
             for param in model.parameters():
-                param.grad = torch.full_like(param, rank + 1.0)
+                param.grad = torch.full_like(param, rank % shape[-1] + 1.0)  # equal on the replicas
             optimizer.step()
 
 

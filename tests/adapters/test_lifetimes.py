@@ -253,7 +253,7 @@ def test_a_part_of_a_dropped_container_can_be_attached_again(rank, n, has_traine
 
 
 @on_ranks(2, kind=("stateless", "diloco"), is_removed=(False, True))
-def test_parameters_that_outlive_their_module_warn_unless_it_was_removed(rank, n, kind, is_removed):
+def test_parameters_that_outlive_their_module_raise_unless_it_was_removed(rank, n, kind, is_removed):
     with count_collections():
         model, optimizer = build()
         params, handle = dict(model.named_parameters()), pc.attach(PIPELINES[kind], model, optimizer)
@@ -262,10 +262,10 @@ def test_parameters_that_outlive_their_module_warn_unless_it_was_removed(rank, n
         del model, handle, optimizer
         gc.collect()
     template = build()[0]
-    with nullcontext() if is_removed else pytest.warns(RuntimeWarning, match="its module was garbage collected"):
-        torch.func.functional_call(template, params, torch.ones(8)).sum().backward()
-    torch.func.functional_call(template, params, torch.ones(8)).sum().backward()  # it warns only once
-    assert params["1.bias"].grad.tolist() == [2.0] * 8
+    torch.func.functional_call(template, params, torch.ones(8)).sum().mul(1 + rank).backward()
+    assert params["1.bias"].grad.tolist() == [1.0 + rank] * 8
+    with nullcontext() if is_removed else pytest.raises(pc.TreeMismatchError, match="its module was garbage collected"):
+        torch.optim.SGD(params.values(), lr=0.1).step()
 
 
 @on_ranks(2)

@@ -52,9 +52,10 @@ def test_hook_syncs_the_parameters_that_were_trainable_when_ddp_was_built(rank, 
     model.terms[2].requires_grad_(True)  # DDP does not manage it
     ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN, model if inner else ddp))
     model.requires_grad_(True)
-    with pytest.warns(RuntimeWarning, match="'terms.2' has a gradient that DDP does not synchronize"):
-        ddp(1.0 + rank, [0, 1, 2]).backward()
+    ddp(1.0 + rank, [0, 1, 2]).backward()
     assert gradients(model) == [1.5, 1.5, 1 + rank, None]
+    with pytest.raises(pc.TreeMismatchError, match=r"'terms\.2'.*unfrozen"):
+        torch.optim.SGD(model.parameters(), lr=0.1).step()
 
 
 @on_ranks(2)

@@ -25,7 +25,7 @@ def test_the_error_for_a_parameter_that_one_rank_freezes_names_that_cause(rank, 
 
 
 @on_ranks(2)
-def test_the_drift_warning_names_no_sync_which_ends_the_drift_of_unequal_micro_batches(rank, n):
+def test_the_error_names_no_sync_which_ends_the_drift_of_unequal_micro_batches(rank, n):
     def train(*, uses_no_sync):
         torch.manual_seed(rank)
         model = torch.nn.Linear(8, 1)
@@ -39,6 +39,6 @@ def test_the_drift_warning_names_no_sync_which_ends_the_drift_of_unequal_micro_b
             optimizer.step()
         handle.remove()
 
-    with pytest.warns(RuntimeWarning, match=r"unequal numbers of micro-batches.*no_sync\(\)"):
+    with pytest.raises(pc.TreeMismatchError, match=r"unequal numbers of micro-batches.*no_sync\(\)"):
         train(uses_no_sync=False)
     train(uses_no_sync=True)

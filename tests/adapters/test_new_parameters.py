@@ -108,7 +108,7 @@ def check_late_parameter(rank, layout, pipeline, change, is_after_attach):
     optimizer.add_param_group({"params": [param := apply_change() if is_after_attach else param]})
     try:
         text = train(model, optimizer, rank)
-    except pc.PipelineError as error:
+    except (pc.PipelineError, pc.TreeMismatchError) as error:
         text = str(error)
     name = "'2.adapter.weight'" if change == "add" else "'2.bias'"
     assert is_equal_on_ranks(param) or name in text, text

@@ -1,7 +1,9 @@
 """Tests of `attach` on the stages of a pipeline-parallel model."""
 
 import copy
+from contextlib import nullcontext
 
+import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -11,27 +13,25 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.adapters.layouts import record_warnings
-from tests.adapters.replicas import build_sgd
+from tests.adapters.replicas import assert_equal_on_ranks, build_sgd
 from tests.support.ranks import on_ranks
 
 
 @on_ranks(2, pipeline=("recipes.diloco(2)", "sqrt8"), attached=(1, 2))
-def test_only_sharded_stages_without_a_handle_trigger_a_warning(rank, n, pipeline, attached):
+def test_only_a_sharded_stage_that_nothing_averages_raises(rank, n, pipeline, attached):
     torch.manual_seed(0)
     mesh = init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
-    parts = nn.ModuleList(fully_shard(nn.Linear(4, width, bias=False), mesh=mesh) for width in (2, 3))
+    parts = nn.ModuleList(fully_shard(nn.Linear(4, width, bias=False), mesh=mesh["shard"]) for width in (2, 3))
     optimizer = build_sgd(parts)
-    with record_warnings() as texts:
-        for part in parts[:attached]:
-            pc.attach(pipeline, part, optimizer)
+    for part in parts[:attached]:
+        pc.attach(pipeline, part, optimizer, group=mesh["replicate"])
+    with nullcontext() if attached == 2 else pytest.raises(pc.TreeMismatchError, match=r"\(3, 4\).*outside the model"):
         for _ in range(4):
             optimizer.zero_grad()
             for part in parts:
                 part(torch.randn(2, 4) + rank).square().mean().backward()
             optimizer.step()
-    assert len(texts) == len(parts) - attached, texts
-    assert all("of shape (3, 4), which is outside the model" in text for text in texts)
+    assert_equal_on_ranks(parts)
 
 
 @on_ranks(2, option=("gradient_as_bucket_view", "find_unused_parameters"))

@@ -27,14 +27,14 @@ from tests.support.custom_stages import HIDING
 RING = pc.ring_reduce()
 
 
-def build_ddp(pipeline, before_gradient=lambda layer: None):
+def build_ddp(pipeline, before_gradient=lambda layer: None, **options):
     """Return a hooked DDP model of four layers with one bucket each; `before_gradient` runs inside backward."""
     torch.manual_seed(0)
     model = nn.Sequential(*[nn.Linear(64, 64, bias=False) for _ in range(4)]).to(DEVICE)
     for i, layer in enumerate(model):
         layer.register_forward_hook(lambda _, x, y, i=i: y.register_hook(lambda _: before_gradient(i)) and None)
     ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01)
-    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp, **options))
     take_step(ddp)  # DDP rebuilds its buckets after it
     return ddp
 
@@ -105,9 +105,8 @@ def test_the_host_waits_only_for_the_finite_flag_of_a_stateful_pipeline():
 
 
 def check_custom_stages(rank, n, has_scaler):
-    _scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
     for name in ("sign before", "sign after", "lion", "lion after", "reducer", "codec"):
-        ddp = build_ddp(HIDING[name])
+        ddp = build_ddp(HIDING[name], loss_scale=1.0 if has_scaler else None)
         waits = take_step(ddp)
         assert len(waits) == HIDING[name].stateful, (name, waits)
         ddp.zero_grad()

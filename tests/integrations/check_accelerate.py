@@ -6,7 +6,6 @@ The cases include saving on the main process only, nodes without a shared disk, 
 import gc
 
 import accelerate
-import pytest
 import torch
 import torch.distributed as dist
 
@@ -26,16 +25,14 @@ from tests.integrations.cases import (
 
 
 def check_ddp_is_switched_off_after_gc_freeze(folder):
-    """Check that after `gc.freeze()`, `attach` needs the model argument and then disables DDP's all-reduce.
+    """Check that after `gc.freeze()`, `attach` finds the prepared model and disables DDP's all-reduce.
 
     This must run first: after one call, ptcollect registers each DDP model when it is constructed.
     """
     accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
     model, _ = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
     gc.freeze()
-    with pytest.raises(ValueError, match=r"after gc.freeze\(\); pass the model"):
-        pc.integrations.accelerate.attach("diloco", accelerator)
-    pc.integrations.accelerate.attach("diloco", accelerator, model)
+    pc.integrations.accelerate.attach("diloco", accelerator)
     model(torch.tensor([1.0 + rank()])).backward()
     assert net.weight.grad == 1 + rank()
 

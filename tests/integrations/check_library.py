@@ -8,7 +8,7 @@ import runpy
 import warnings
 from unittest import mock
 
-from ptcollect.foundation.heap import list_grad_scalers
+from ptcollect.foundation.torch_internals.optimizers import find_active_scalers
 from tests.adapters import test_launch_order
 from tests.integrations.cases import cases, rank
 from tests.package import test_booleans
@@ -16,8 +16,8 @@ from tests.support.scripts import EXAMPLES
 
 
 def check_the_lightning_example(folder):
-    for scaler in list_grad_scalers():  # those of earlier checks in this process would cause a warning
-        scaler._enabled = False
+    for scaler in find_active_scalers():  # those of earlier checks in this process would cause an error
+        scaler._scale = None
     # Lightning deletes this variable after a fit, and accelerate then sets it to 1.
     with mock.patch.dict(os.environ, WORLD_SIZE="2"), contextlib.redirect_stdout(io.StringIO()) as printed:
         runpy.run_path(str(EXAMPLES / "lightning_ddp.py"), run_name="__main__")

@@ -3,7 +3,9 @@
 Without loss scaling, the stage's result is returned unchanged, unless the step would store NaN in the pipeline state.
 """
 
+import gc
 import math
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -89,17 +91,23 @@ def test_a_custom_reducer_adds_no_extra_communication_round():
     assert pc.simulate(vote(), [torch.ones(3)] * 2, backend="nccl").rounds == [1, 1]
 
 
-def check_scaler_on_one_rank(rank, n):
-    x = torch.tensor([math.inf if rank else 1.0])
-    assert vote()(x).item() == 1
-    scaler = torch.amp.GradScaler("cpu", enabled=rank == 0)
-    assert vote()(x).isnan().all()
-    del scaler
-    assert vote()(x).item() == 1
+def check_scaler_that_was_not_passed(rank, n):
+    overflow, finite = torch.tensor([math.inf if rank else 1.0]), torch.tensor([1.0 + rank])
+    scaler = torch.amp.GradScaler("cpu", enabled=rank == 1)
+    gc.freeze()
+    assert vote()(overflow).item() == 1  # it has scaled nothing
+    scaler.scale(finite)
+    assert vote()(finite).item() == 1
+    assert vote()(overflow, loss_scale=1.0).isnan().all()
+    with (
+        pytest.raises(pc.PipelineError, match=r"hides from a GradScaler.*loss_scale=scaler") if rank else nullcontext()
+    ):
+        vote()(overflow)
 
 
-def test_a_custom_stage_cannot_hide_an_overflow_if_any_rank_has_a_grad_scaler():
-    ranks.run(2, check_scaler_on_one_rank, new=True)
+def test_a_grad_scaler_that_was_not_passed_changes_no_result_and_a_hidden_overflow_raises():
+    ranks.run(2, check_scaler_that_was_not_passed, new=True)
+    ranks.discard(2)
 
 
 @on_ranks(5, loss_scale=(None, 2.0))

@@ -160,21 +160,21 @@ def run_adapter(adapter, pipeline, bad_step):
     """Run four backward passes under `adapter`, with Inf at `bad_step`, and yield the synchronized gradients."""
     model, rank = Net(), dist.get_rank()
     net, state = model, None
-    scaler = torch.amp.GradScaler("cpu", 1.0, enabled=not pipeline.stateful)  # the pipeline is not told of it
+    options = {} if pipeline.stateful else {"loss_scale": 1.0}
     if adapter in ("hook", "ddp"):
         model = DistributedDataParallel(net, gradient_as_bucket_view=adapter == "ddp")
     elif adapter in ("fsdp", "hsdp"):
         shape, names = ((2,), None) if adapter == "fsdp" else ((2, 1), ("replicate", "shard"))
         fully_shard(model, mesh=init_device_mesh("cpu", shape, mesh_dim_names=names))
     if adapter == "hook":
-        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model, **options))
     elif adapter != "sync_grads":
-        pc.attach(pipeline, model)
+        pc.attach(pipeline, model, **options)
     for step in range(4):
         model.zero_grad(set_to_none=False)
-        scaler.scale(model(draw(rank, step, math.inf if step == bad_step else None))).backward()
+        model(draw(rank, step, math.inf if step == bad_step else None)).backward()
         if adapter == "sync_grads":
-            state = pc.sync_grads(pipeline, model, state)
+            state = pc.sync_grads(pipeline, model, state, **options)
         yield {name: getattr(p.grad, "full_tensor", p.grad.clone)() for name, p in net.named_parameters()}
 
 

@@ -15,7 +15,7 @@ from ptcollect.foundation.compiling import eager, skip_frames
 from ptcollect.foundation.heap import find_instances, list_classes
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
-from ptcollect.foundation.torch_internals.models import ddp_parameters
+from ptcollect.foundation.torch_internals.models import count_ddps, ddp_parameters
 
 _wrappers: WeakKeyDictionary[nn.Module, None] = WeakKeyDictionary()
 _hooks: list[RemovableHandle] = []
@@ -43,7 +43,7 @@ def find_fsdp1(params: Iterable[Tensor]) -> list[Any]:
 def register_wrapper(module: Any, *_: object) -> None:
     """Record `module` if it is a DDP or FSDP1 wrapper.
 
-    Automatic discovery misses copies, unpickled modules and modules under ``gc.freeze``.
+    Automatic discovery misses copies and unpickled modules.
     """
     if _is_wrapper(type(module)):
         _live_wrappers()[module] = None
@@ -52,7 +52,7 @@ def register_wrapper(module: Any, *_: object) -> None:
 def search_wrappers() -> None:
     """Search the heap for wrappers that have gone unnoticed, such as copies."""
     classes = filter(_is_wrapper, list_classes(nn.Module))
-    _wrappers.update(dict.fromkeys(find_instances(*classes)))
+    _wrappers.update(dict.fromkeys(find_instances(*classes, at_least=count_ddps())))
 
 
 def _is_wrapper(kind: type) -> bool:

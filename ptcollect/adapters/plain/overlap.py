@@ -99,4 +99,5 @@ def overlap(
     align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)
     handle = Overlap(pipeline, params, state, options, module)
     handle.drift.is_enabled &= replicas != "trust"
+    handle.watch_steps(f"overlap({pipeline.as_typed})", module, params)
     return handle

@@ -14,9 +14,9 @@ from ptcollect.adapters.model.conflicts import check_conflicts, refuse_dtensor_s
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas, find_differences
 from ptcollect.adapters.model.rules import check_model_rules
+from ptcollect.adapters.watch.call_check import find_call_check
 from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.adapters.watch.dropped_state import note_step
-from ptcollect.adapters.watch.frozen_gradients import watch_frozen_gradients
 from ptcollect.errors import PipelineError, TreeMismatchError, warn_caller
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
@@ -52,8 +52,7 @@ def sync_grads(
     Args:
         pipeline: the pipeline to run on the gradients, or its text for `parse`.
         module_or_params: a module, a tree of parameters, (name, parameter) pairs, or parameters or ``param_groups``
-            (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out,
-            with a warning if an optimizer then applies a gradient that they still have.
+            (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out.
         state: the result of the previous call, or None before the first step; required for a stateful pipeline.
         **options: see `RunOptions`; `missing` is ``"zeros"`` unless given.
 
@@ -63,7 +62,8 @@ def sync_grads(
     Raises:
         PipelineError: `pipeline` is for parameters, it is stateful and `state` was omitted, DDP has already averaged
             the gradients, or a transform such as `torch.func.grad` forbids writing them.
-        TreeMismatchError: a trained parameter differs between ranks. Frozen ones that differ give a warning.
+        TreeMismatchError: a trained parameter differs between ranks at the first call, or after unequal optimizer
+            steps. ``optimizer.step()`` raises it for the gradient of a frozen parameter that differs between ranks.
         PtcollectError: as for `Pipeline.update`.
 
     >>> import torch, ptcollect as pc
@@ -86,12 +86,12 @@ def sync_grads(
     step, state = read_step(state), require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
-    caller = Caller("sync_grads", pipeline, probe=probe)
+    check = None if options.get("check") == "off" else find_call_check(pipeline, layout, options.get("group"))
+    step_probe = None if check is None else check.begin_call(layout.parameters, params)
+    caller = Caller("sync_grads", pipeline, probe=probe, step_probe=step_probe)
     state = reduce_gradients(pipeline, params, state, options, caller)
     drift.report(probe, params)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
-    if pipeline.communicates:
-        watch_frozen_gradients(layout.parameters)
     return state
 
 

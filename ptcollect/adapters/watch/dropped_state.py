@@ -11,12 +11,12 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.adapters.watch.samples import Course, Sample, choose_witnesses
-from ptcollect.errors import warn_caller
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
 
-_CHANGES = 8  # weight changes at one state step before a warning; a retry or a rollback produces no new weights
+_CHANGES = 8  # weight changes at one state step before the error; a retry or a rollback produces no new weights
 _WITNESSES = 4
 _OWN_REFERENCES = 2  # `_Repeats.result`, and the argument of getrefcount
 
@@ -27,7 +27,6 @@ class _Repeats:
 
     step: int | None
     course: Course = field(default_factory=Course)
-    has_warned: bool = False
     result: object = None
     """The state that one of the calls returned. It is held for two steps only; a dict has no weak references."""
 
@@ -36,7 +35,7 @@ _repeats: Any = WeakIdKeyDictionary()  # by the module, or by the storage of the
 
 
 def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None, result: object) -> None:
-    """Record a call with a state at `step`, and warn once if the loop keeps discarding the returned state."""
+    """Record a call with a state at `step`, and raise if the loop keeps discarding the returned state."""
     if not pipeline.stateful or not (isinstance(source, nn.Module) or source):
         return
     owner, offset = (source, 0) if isinstance(source, nn.Module) else _locate(next(iter(source.values())))
@@ -45,18 +44,16 @@ def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step:
     if repeats is None or repeats.step != step:
         by_stages[key] = _Repeats(step)
         return
-    changes = 0 if repeats.has_warned else _count_changes(repeats.course, _list_parameters(source))
-    if changes == _CHANGES - 2:  # by the warning, a variable that every step assigns has released it
+    changes = _count_changes(repeats.course, _list_parameters(source))
+    if changes == _CHANGES - 2:  # by the error, a variable that every step assigns has released it
         repeats.result = result
     elif changes >= _CHANGES and (repeats.result is None or sys.getrefcount(repeats.result) > _OWN_REFERENCES):
         by_stages[key] = _Repeats(step)  # the loop may keep many states, such as one per task
     elif changes >= _CHANGES:
-        repeats.has_warned, repeats.result = True, None
         given = "state=None" if step is None else f"the state of step {step}"
-        warn_caller(
+        raise PipelineError(
             f"{caller}({pipeline.as_typed}, ...) keeps getting {given} while the weights change, so its residuals "
-            f"are lost and its rounds never advance; keep the result: state = {caller}(pipeline, module, state)",
-            RuntimeWarning,
+            f"are lost and its rounds never advance; keep the result: state = {caller}(pipeline, module, state)"
         )
 
 

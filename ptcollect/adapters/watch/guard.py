@@ -17,16 +17,16 @@ from typing import Any
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import Claim, ModelLayout
-from ptcollect.adapters.model.replicas import find_groups_within_replica
 from ptcollect.adapters.watch.manual_all_reduce import ManualAllReduceCheck
-from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.watch.model_check import call_weakly
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters, select_held
 from ptcollect.adapters.watch.samples import Course, Sample, choose_witnesses
 from ptcollect.errors import warn_caller
-from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
-from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.leaves.gradients import on_gradient, with_gradients
 from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
 from ptcollect.foundation.torch_internals import in_compiled_autograd
+from ptcollect.foundation.torch_internals.models import is_replicate_ddp
 from ptcollect.interpreters.step.meter import Meter, can_watch_loop
 
 _WITNESSES = 4  # parameters whose gradients are watched
@@ -65,21 +65,16 @@ class Guard(StepListener):
         self._hooks: list[Any] = []
         self._all_reduces = ManualAllReduceCheck(claim)
         layout = ModelLayout(parameters_of(model), model)
-        # Within a replica only a wrapper averages, and under FSDP2 the adapter, for the parameters that exist now.
-        self._relies_on_wrappers = bool(find_groups_within_replica(layout, claim.ranks))
-        doubtful = layout.possibly_added | (layout.unmanaged if self._relies_on_wrappers and not layout.units else {})
-        ids = set(map(id, doubtful.values()))
-        self._covered = {id(param): param for param in claim.parameters.values() if id(param) not in ids}
+        self._may_ignore = bool(layout.units) or any(map(is_replicate_ddp, layout.ddps))
+        """Whether the model has a wrapper that does not record which parameters it ignores."""
         self.choose_witnesses()
 
     def choose_witnesses(self) -> None:
         """Watch the gradients of a few of the parameters that are trained now."""
         self._remove_hooks()
-        claimed = set(map(id, self._claim.parameters.values()))
-        self._covered = {key: param for key, param in self._covered.items() if key in claimed}
         rescaled = find_rescaled(self._model)
         params = [param for param in self._claim.parameters.values() if id(param) not in rescaled]
-        hook = partial(_report_gradient, weakref.ref(self))  # a parameter that held its guard would never be freed
+        hook = partial(call_weakly, weakref.WeakMethod(self.note_gradient))
         self._hooks = [on_gradient(p, hook) for p in choose_witnesses(params, _WITNESSES)]
 
     def stop(self) -> None:
@@ -150,37 +145,19 @@ class Guard(StepListener):
                 "pipeline adds traffic instead of saving it. Remove the loop's all-reduce of the gradients, and its "
                 "division by the world size. This is harmless if they are other values, such as an optimizer's updates",
             )
-        # torchrec's optimizers also list ShardedTensors, which warn if their `grad` is read.
-        params = [param for param in list_parameters(optimizer) if type(param).__name__ != "ShardedTensor"]
-        suspects = {id(param) for param in params if param.grad is not None}
-        suspects.difference_update(self._covered)
-        if not suspects or self._reported >= {"uncovered", "ignored"}:
-            return
+        if "ignored" not in self._reported and self._may_ignore:
+            self._survey_ignored(optimizer)
+
+    def _survey_ignored(self, optimizer: Any) -> None:
         layout = ModelLayout(parameters_of(self._model), self._model)  # this may be inside FSDP's backward: no reshard
-        if suspects.isdisjoint(map(id, layout.parameters.values())):
-            return
-        for claim in layout.claims:  # those on a sharded model leave out its ignored parameters
-            if claim is not self._claim and not any(map(is_dtensor, claim.parameters.values())):
-                suspects.difference_update(map(id, claim.parameters.values()))
-        if names := [name for name, param in layout.possibly_added.items() if id(param) in suspects]:
+        # The claims on a sharded model leave out its ignored parameters.
+        others = [each for each in layout.claims if not any(map(is_dtensor, each.parameters.values()))]
+        claimed = {id(param) for each in others if each is not self._claim for param in each.parameters.values()}
+        params = {name: p for name, p in with_gradients(layout.possibly_added).items() if id(p) not in claimed}
+        if names := select_held(optimizer, params):
             self.warn(
                 "ignored",
                 f"parameter {names[0]!r} is trained and not synchronized. The model's wrapper does not manage it, and "
                 "torch does not record whether it was ignored or added later. If it was added, wrap the model after "
                 "that. This is harmless if it is rank-local; then list it in model._ddp_params_and_buffers_to_ignore",
             )
-        if self._claim.level == "weights" and not self._relies_on_wrappers:  # rounds follow the model
-            return
-        if names := [name for name, param in layout.unmanaged.items() if id(param) in suspects]:
-            self.warn(
-                "uncovered",
-                f"parameter {names[0]!r} is trained and not synchronized, because it was added, replaced or unfrozen "
-                "after the model was wrapped or attached; call remove(), wrap the model again, and attach again. "
-                "This is harmless if it belongs to one rank, or if the loop averages its gradient",
-            )
-
-
-@eager
-def _report_gradient(reference: weakref.ref[Guard], param: Tensor) -> None:
-    if (guard := reference()) is not None:
-        guard.note_gradient(param)

@@ -1,4 +1,4 @@
-"""Warns if optimizer state that diverged during local steps is still used after the parameter pipeline is removed."""
+"""Raises if optimizer state that diverged during local steps is still used after the parameter pipeline is removed."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.parameters.optimizer_state import iterate_state
+from ptcollect.adapters.watch.comparison import Comparison
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
-from ptcollect.errors import warn_caller
+from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer
 
 _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionary()
@@ -20,7 +21,7 @@ _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionar
 def watch_leftover_state(
     optimizers: Collection[Any], model: nn.Module, owner: str, ranks: frozenset[int], averaged: Collection[str]
 ) -> None:
-    """Warn at the next step of `optimizers` if they apply averaged gradients with state that differs between ranks.
+    """Raise at the next step of `optimizers` if they apply averaged gradients with state that differs between ranks.
 
     The state keys in `averaged` are exempt.
     """
@@ -42,6 +43,7 @@ class _Leftover(StepListener):
         super().__init__()
         self._model = weakref.ref(model)  # FSDP2 is found only through its modules
         self._owner, self._ranks, self._keys = owner, ranks, sorted({key for key, _ in entries})
+        self._comparison = Comparison(ranks, "optimizer state")
         self._entries = weakref.WeakValueDictionary({id(value): value for _, value in entries})
 
     def follows(self, optimizer: Any) -> bool:
@@ -55,15 +57,23 @@ class _Leftover(StepListener):
         if not self.is_in(optimizer):
             del _listeners[optimizer]
             return
+        if self._averages_gradients(optimizer) and self._differs(optimizer):
+            raise TreeMismatchError(
+                f"the optimizer state differs between ranks since {self._owner}, so the replicas would drift apart "
+                f"although their gradients are averaged; build a new optimizer after remove(), or pass "
+                f"optimizer_state={self._keys} to attach and call finish() before remove()"
+            )
         self.stop()
+
+    def _averages_gradients(self, optimizer: Any) -> bool:
         params = {str(index): param for index, param in enumerate(list_parameters(optimizer))}
         layout = ModelLayout(params, self._model())
         averagers = [wrapper.averages for wrapper in layout.wrappers if wrapper.is_running]
         averagers += [claim.ranks for claim in layout.claims if claim.level != "weights"]
-        if any(self._ranks <= ranks for ranks in averagers):
-            warn_caller(
-                f"the optimizer state differs between ranks since {self._owner}, so the replicas will drift apart "
-                f"although their gradients are averaged; build a new optimizer after remove(), or pass "
-                f"optimizer_state={self._keys} to attach and call finish() before remove()",
-                RuntimeWarning,
-            )
+        return any(self._ranks <= ranks for ranks in averagers)
+
+    def _differs(self, optimizer: Any) -> bool:
+        """Return whether the state still differs between ranks. The loop may have averaged it in place."""
+        state = iterate_state(get_local_optimizer(optimizer))
+        entries = {f"{index} {key}": value for index, (_, key, value) in enumerate(state) if id(value) in self._entries}
+        return self._comparison.find_difference("step", entries) is not None

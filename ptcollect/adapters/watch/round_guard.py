@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import Claim
 from ptcollect.adapters.watch.guard import Guard
+from ptcollect.adapters.watch.model_check import call_weakly
 from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.torch_internals import at_end_of_backward, count_collectives, graph_task
 from ptcollect.foundation.torch_internals.models import watch_state_dict
@@ -104,7 +105,7 @@ class RoundGuard(Guard):
         self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
-        hooks = [partial(_call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
+        hooks = [partial(call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
                 self._load_hooks.push(watch_state_dict(module, *hooks))
@@ -257,8 +258,3 @@ class RoundGuard(Guard):
     def _note_load(self) -> None:
         if "before" in self._loads:
             self._loads["after"] = Sample(self._load_witnesses)
-
-
-def _call_weakly(reference: weakref.WeakMethod[Callable[[], None]]) -> None:
-    if (method := reference()) is not None:  # a copy of the model must not keep the attachment alive
-        method()

@@ -95,6 +95,19 @@ class WeightMarks:
         return any(id(param) in ids and not torch.equal(before, now) for param, before, now in pairs)
 
 
+def sample_values(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a few elements of each of `params`, on the CPU. This waits for the device."""
+    sample = Sample([flatten_real(param) for param in params.values()])
+    return dict(zip(params, torch.split(sample.read().clone(), sample.sizes), strict=False))
+
+
+def flatten_real(param: Tensor) -> Tensor:
+    """Return the local shard of `param` as a dense, real-valued tensor. Only rare layouts need a copy."""
+    data = local(param).detach()
+    data = torch.view_as_real(data) if data.is_complex() else data
+    return data if data.is_contiguous(memory_format=torch.channels_last) else data.contiguous()
+
+
 def _pick_elements(tensor: Tensor) -> Tensor:
     data = local(tensor).detach()
     stride = data.numel() // _ELEMENTS | 1  # odd, to reach all columns of a matrix

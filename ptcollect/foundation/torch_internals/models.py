@@ -70,6 +70,16 @@ def root_mesh(mesh: Any) -> Any:
 # DistributedDataParallel --------------------------------------------------------------------------------------------
 
 
+# Each reducer holds a reference to its class. None can exist before a process group does.
+_Reducer = torch.distributed.Reducer  # type: ignore[attr-defined]  # not in its __all__
+_REFERENCES_WITHOUT_DDP = 0 if torch.distributed.is_initialized() else sys.getrefcount(_Reducer)
+
+
+def count_ddps() -> int:
+    """Return an upper bound of the number of DDP modules in this process, without a search."""
+    return sys.getrefcount(_Reducer) - _REFERENCES_WITHOUT_DDP
+
+
 def ddp_parameters(ddp: Any) -> Sequence[Tensor]:
     """Return the parameters, trained or frozen, that `ddp` was built with and does not ignore."""
     return getattr(ddp, "_module_parameters", ()) if hasattr(ddp, "reducer") else ()
@@ -269,7 +279,7 @@ def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
     api = sys.modules.get("torch.distributed._composable.replicate")
     if api is None or not is_replicate_ddp(ddp):
         return None
-    states = find_instances(api._ReplicateState)
+    states = find_instances(api._ReplicateState, at_least=1)
     return next((state.module for state in states if getattr(state, "_ddp", None) is ddp), None)
 
 

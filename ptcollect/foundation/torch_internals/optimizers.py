@@ -6,7 +6,10 @@ import sys
 from types import FrameType
 from typing import Any
 
+from torch.amp import GradScaler, grad_scaler
 from torch.optim import Optimizer
+
+from ptcollect.foundation.heap import list_instances
 
 _OPTIMIZER_FILE = Optimizer.__init__.__code__.co_filename
 
@@ -57,11 +60,17 @@ def load_local_state(optimizer: Any, state_dict: Any) -> None:
         optimizer._sync_param_groups(optimizer.optim.param_groups, optimizer.param_groups)
 
 
-def has_scaled(scaler: Any) -> bool:
-    """Return whether a GradScaler has ever scaled a loss."""
-    return getattr(scaler, "_scale", None) is not None
+def _count_enabled_scalers() -> int:
+    """Each holds a reference to this function, as do its module and the argument of ``getrefcount``."""
+    return sys.getrefcount(grad_scaler._refresh_per_optimizer_state) - 2
 
 
-def has_unscaled(scaler: Any) -> bool:
-    """Return whether a GradScaler has unscaled gradients since its last ``update``."""
-    return any(state["stage"].name != "READY" for state in getattr(scaler, "_per_optimizer_states", {}).values())
+def find_active_scalers() -> list[Any]:
+    """Search the heap for the GradScalers that have scaled a loss.
+
+    The list is empty between a scaler's ``unscale_`` and ``update``, when the gradients are not scaled.
+    """
+    found = list_instances(GradScaler, at_least=_count_enabled_scalers())
+    scalers = [each for each in found if getattr(each, "_scale", None) is not None]
+    stages = [state["stage"].name for each in scalers for state in getattr(each, "_per_optimizer_states", {}).values()]
+    return scalers if set(stages) <= {"READY"} else []

@@ -11,6 +11,7 @@ from torch import Tensor
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.step.meter import Meter
 from ptcollect.interpreters.step.replica_probe import ReplicaProbe
+from ptcollect.interpreters.step.step_probe import StepProbe
 from ptcollect.stages.comm.call_facts import StageOptions
 from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.pipeline import Pipeline
@@ -63,8 +64,12 @@ class Caller(NamedTuple):
 
     # For the consistency check.
     role: Role = ""
+    handle: int | None = None
+    """The number of the handle that makes the call."""
     probe: ReplicaProbe | None = None
     """Samples of the weights, which the ranks compare along with the call."""
+    step_probe: StepProbe | None = None
+    """The optimizer steps since the previous call, which they compare too."""
     traced_pipeline: Pipeline | None = None
     """Set where the call is only the consistency check for a traced call of this pipeline."""
     variables: frozenset[str] = frozenset()

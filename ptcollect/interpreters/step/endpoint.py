@@ -35,8 +35,6 @@ class Endpoint(Links):
     """Axis -> `Transport.round_trip`, which only the ranks along it have in common."""
     round_trip: float = 0.0
     """The longest round-trip time on any rank, once the ranks have agreed on it. It determines the window."""
-    has_scaler: bool | None = None
-    """Whether any rank had a GradScaler when the ranks last compared a pipeline with custom code."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
 
     def assume_round_trip(self, seconds: float) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
@@ -41,6 +42,15 @@ def expose_overflows(
     marks = Marks(pipeline, hidden.difference(pipeline.buffer_paths), weight, is_traced)
     # Shared beside the payload, the marks would deadlock a reducer whose ranks make unequal numbers of requests.
     return Chain((_RecordMarks(marks), *pipeline.sequence(), _ShareMarks(marks)))
+
+
+def refuse_hidden_overflows(
+    pipeline: Pipeline, paths: frozenset[str], step: int, weight: float | Tensor | None
+) -> Pipeline:
+    """Return `pipeline`, wrapped so that it raises if it hides this rank's NaN or Inf. That sends nothing."""
+    _, dropped = _route_leaves(pipeline, paths, step)
+    marks = Marks(pipeline, paths.difference(dropped, pipeline.buffer_paths), weight, is_traced=False)
+    return Chain((_RecordMarks(marks), *pipeline.sequence(), _RefuseHidden(marks)))
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
@@ -128,6 +138,22 @@ class _ShareMarks(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         return restore_nan(tree, await self.marks.share(tree, context)), state
+
+
+@dataclass(frozen=True, repr=False)
+class _RefuseHidden(Pipeline):
+    leafwise = True
+
+    marks: Marks
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        overflowed = _read_marks(self.marks.own).intersection(tree)
+        if overflowed and not _read_marks(mark_leaves(tree)):
+            raise PipelineError(
+                f"leaf {min(overflowed)!r} has NaN or Inf, which custom code in {self.marks.sender.as_typed} hides "
+                "from a GradScaler that was not passed; pass loss_scale=scaler, so that all ranks skip the step"
+            )
+        return tree, state
 
 
 async def _sum_marks(

@@ -1,4 +1,4 @@
-"""Tests the warning for a clipping or custom stage that runs under a GradScaler not passed as `loss_scale`.
+"""Tests the error or warning for a clipping or custom stage that runs under a GradScaler not passed as `loss_scale`.
 
 Any unexpected warning fails a test.
 """
@@ -45,10 +45,14 @@ def train(rank, stage, adapter, *, passes_scaler=False, unscales=False):
 
 
 @on_ranks(2, name=list(STAGES), adapter=["sync_grads", "hook", "attach"])
-def test_a_missing_loss_scale_warns_once_and_passing_the_scaler_fixes_it(rank, n, name, adapter):
-    with pytest.warns(RuntimeWarning, match=f"{name}.*pass loss_scale=scaler") as caught:
-        assert train(rank, STAGES[name], adapter) == pytest.approx(2 / 64)
-    assert len(caught) == 1
+def test_a_missing_loss_scale_is_reported_and_passing_the_scaler_fixes_it(rank, n, name, adapter):
+    if name == "stateless":  # it may be linear
+        with pytest.warns(RuntimeWarning, match=f"{name}.*pass loss_scale=scaler") as caught:
+            assert train(rank, STAGES[name], adapter) == pytest.approx(2 / 64)
+        assert len(caught) == 1
+    else:
+        with pytest.raises(pc.PipelineError, match=f"{name}.*pass loss_scale=scaler"):
+            train(rank, STAGES[name], adapter)
     assert train(rank, STAGES[name], adapter, passes_scaler=True) == 1
 
 

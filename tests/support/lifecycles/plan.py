@@ -39,7 +39,7 @@ class Plan:
 def make_plan(program: Program) -> Plan:
     reference = Reference(program.setup)
     plan = Plan(program.setup, [], [], program.setup.world_size)
-    for event in _list_events(program, reference):
+    for event in _replace_leftover_state(_list_events(program, reference), reference):
         plan.events.append(event)
         if error := _predict_error(event):
             plan.predictions.append(Prediction([], reference.predict_last_warnings(event), error))
@@ -69,6 +69,15 @@ def _list_events(program: Program, reference: Reference) -> Iterator[Event]:
             yield from [save, STEP, event]  # no earlier checkpoint fits
     # Wrong state shows in the weights only at the next round.
     yield from [STEP] * (reference.setup.every if reference.has_rounds else 2)
+
+
+def _replace_leftover_state(events: Iterator[Event], reference: Reference) -> Iterator[Event]:
+    """Build a new optimizer before averaged gradients would meet the state of local steps, as that error advises."""
+    for event in events:
+        averages_gradients = not reference.has_rounds and reference.setup.has_all_reduce
+        if event.name == "step" and averages_gradients and STATE_DIFFERS in reference.due_warnings:
+            yield Event("replace_optimizer")
+        yield event
 
 
 def _expand_event(event: Event, reference: Reference) -> Iterator[Event]:

@@ -229,8 +229,6 @@ class Reference:
             self._give_warning(WEIGHTS_LOADED)
         else:
             self._average_gradients()
-            if self.setup.has_all_reduce:
-                self._give_warning(STATE_DIFFERS)
         ranks = [replica.rank for replica in self.replicas if replica.rank != skipping_rank]
         for rank in ranks:
             if rank == idle_rank:

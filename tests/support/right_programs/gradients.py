@@ -55,8 +55,6 @@ def freeze_the_critic_before_its_step(rank, n):
 
 
 def pass_each_part_of_a_gan_to_its_own_call(rank, n):
-    """Avoid the warning that `freeze_the_critic_before_its_step` gets."""
-
     def average_trained_part(gan):
         pc.sync_grads(MEAN, gan[1] if gan[1][0].weight.requires_grad else gan[0])
 

@@ -1,0 +1,67 @@
+"""`CallCheck`: the `StepCheck` of `sync_grads`.
+
+Each call declares what is to be averaged, and a loop may stop calling at any time. So the only suspects are the
+gradients that the last call was given and has skipped, because their parameters were frozen.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.adapters.watch.comparison import Comparison
+from ptcollect.adapters.watch.step_check import History, StepCheck, Suspect, suspect_all
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group
+from ptcollect.interpreters.runtime.engine import get_compared_parameters
+from ptcollect.interpreters.step.step_probe import StepProbe
+from ptcollect.stages.pipeline import Pipeline
+
+_FROZEN = (
+    "It was frozen, so the last call did not average it; call requires_grad_(True) before sync_grads, or set .grad to "
+    "None. If it belongs to one rank, do not pass it to sync_grads"
+)
+_checks: Any = WeakIdKeyDictionary()  # by the group's record of parameters, and then by a call's first parameter
+
+
+class CallCheck(StepCheck):
+    """Checks the optimizer steps between the calls of `sync_grads` on one set of parameters, over `ranks`."""
+
+    def __init__(self, ranks: frozenset[int], name: str) -> None:
+        super().__init__("sync_grads")
+        self._comparisons = [Comparison(ranks, name)] if len(ranks) > 1 else []
+        self._calls, self._frozen = 0, dict[int, str]()
+
+    def begin_call(self, params: Leaves, trained: Leaves) -> StepProbe | None:
+        """Record a call on `params`, which averages the `trained` ones, and return its probe."""
+        self._calls += 1
+        self.averaged = set(map(id, trained.values()))
+        self._frozen = {id(params[name]): name for name in params.keys() - trained.keys()}
+        return self.make_probe(lambda: trained)
+
+    def count_calls(self) -> int:
+        return self._calls
+
+    def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
+        is_after_call = self._frozen and self._calls != history.calls
+        return [param for param in params if id(param) in self._frozen] if is_after_call else []
+
+    def name_suspects(self, optimizer: Any, params: list[Tensor]) -> dict[str, Suspect]:
+        return suspect_all({self._frozen[id(param)]: param for param in params}, _FROZEN, self._comparisons)
+
+
+def find_call_check(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> CallCheck | None:
+    """Return the check of the calls on these parameters, or None if their replicas may differ."""
+    name, first = next(iter(layout.parameters.items()), ("", None))
+    is_lasting = isinstance(first, nn.Parameter)  # other tensors may be new at every step
+    if not (is_lasting and pipeline.communicates and all(reducer.consensus for reducer in pipeline.reducers())):
+        return None
+    checks = _checks.setdefault(get_compared_parameters(group), WeakIdKeyDictionary())
+    if first not in checks:
+        checks[first] = CallCheck(find_peers(pipeline, group), name)
+    check: CallCheck = checks[first]
+    return check

@@ -1,0 +1,89 @@
+"""`Comparison`: finds out whether tensors differ between ranks, where it is unknown whether the other ranks ask too.
+
+A collective would deadlock if only some ranks came, as when one rank trains alone. So the ranks meet in the store: the
+first one posts samples, the others compare theirs with these, and all wait a few seconds for a difference.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtensors import local, shard_of
+from ptcollect.foundation.torch_internals.groups import get_store
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.runtime.generations import enter_generation
+
+_TENSORS, _ELEMENTS = 256, 16  # a posting of about 100 kB
+_TOLERANCE = 0.05  # of the norm; clipping on unlike processors changes the last bits, and other data changes all
+_PATIENCE, _PAUSE = 5.0, 0.005  # seconds
+
+
+class Comparison:
+    """Compares samples of tensors between the global `ranks`, all of which must create it with the same `name`."""
+
+    def __init__(self, ranks: frozenset[int], name: str) -> None:
+        self._size, self._patience = len(ranks), _PATIENCE
+        self._store: Any = None
+        with suppress(RuntimeError):  # the fake backend has no working store
+            prefix = f"ptcollect/comparison/{fingerprint(f'{sorted(ranks)} {name}').hex()}"
+            self._store = enter_generation(get_store(dist.group.WORLD), prefix, dist.get_rank())
+
+    def find_difference(self, occasion: str, tensors: Mapping[str, Tensor]) -> str | None:
+        """Return a name in `tensors` that differs on a rank with the same `occasion`. This waits for the device."""
+        if self._store is None or not tensors:
+            return None
+        names = list(tensors)[:: -(-len(tensors) // _TENSORS)]
+        # A rank may hold another tensor, or another shard of it, under the same name.
+        labels = {f"{name} {tensors[name].shape} {shard_of([tensors[name]])}": name for name in names}
+        samples = {label: _sample(tensors[name]) for label, name in labels.items()}
+        with suppress(dist.DistError):  # the store's host has ended
+            self._post(occasion, samples, labels)
+            return self._await_difference(occasion)
+        return None
+
+    def _post(self, occasion: str, samples: dict[str, list[float]], names: dict[str, str]) -> None:
+        first = json.loads(self._store.compare_set(occasion, "", json.dumps(samples)))
+        differing = [label for label in samples if label in first and _are_apart(samples[label], first[label])]
+        if differing:
+            self._store.compare_set(f"{occasion}/difference", "", names[differing[0]])
+        if self._store.add(f"{occasion}/ranks", 1) == self._size:
+            self._store.delete_key(occasion)
+
+    def _await_difference(self, occasion: str) -> str | None:
+        deadline = time.monotonic() + self._patience
+        while True:
+            have_all_come = self._store.add(f"{occasion}/ranks", 0) >= self._size
+            if self._store.check([f"{occasion}/difference"]):
+                return str(self._store.get(f"{occasion}/difference").decode())
+            if have_all_come or time.monotonic() >= deadline:
+                self._patience = _PATIENCE if have_all_come else 0.0  # a rank that trains alone waits only once
+                return None
+            time.sleep(_PAUSE)
+
+
+def _sample(tensor: Tensor) -> list[float]:
+    values = local(tensor).detach()
+    values = (values.coalesce().values() if values.is_sparse else values).flatten()
+    if not _spread(values).any():  # few rows of an embedding have a gradient
+        values = values[values != 0]
+    sample: list[float] = _spread(values).real.float().nan_to_num(0.0, 0.0, 0.0).tolist()
+    return sample
+
+
+def _spread(values: Tensor) -> Tensor:
+    return values[:: len(values) // _ELEMENTS | 1]  # an odd stride reaches all columns of a matrix
+
+
+def _are_apart(own: list[float], other: list[float]) -> bool:
+    if len(own) != len(other):
+        return True
+    pair = torch.tensor([own, other], dtype=torch.float64, device="cpu")
+    return bool(torch.dist(*pair) > _TOLERANCE * pair.norm(dim=1).max())
