@@ -162,7 +162,8 @@ def refuse_empty(structure: Structure) -> None:
 @functools.lru_cache(maxsize=1 << 15)  # adapters sort at every step
 def natural_order(path: str) -> tuple[Any, ...]:
     """Sort key that counts digits as numbers: ``layers.2`` before ``layers.10``."""
-    return tuple([int(part) if part.isdigit() else part for part in re.split(r"([0-9]+)", path)])
+    parts = [int(part) if index % 2 else part for index, part in enumerate(re.split(r"([0-9]+)", path))]
+    return tuple(parts), path  # a tie, as of conv1 and conv01, would leave the order to each rank's hash seed
 
 
 def sorted_paths(paths: Iterable[str]) -> list[str]:
