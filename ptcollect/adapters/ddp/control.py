@@ -15,14 +15,17 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.join import CallbackJoinHook
+from ptcollect.adapters.model.conflicts import refuse_unsent
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups, ranks_of
 from ptcollect.adapters.nodes import join_subgroup
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import exists
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.torch_internals.models import (
+    ddp_bucketed_parameters,
     ddp_hooks,
     disconnect_ddp_reducer,
     is_replicate_ddp,
@@ -51,34 +54,20 @@ def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], 
 
 
 def find_redundant_ddps(layout: ModelLayout, ranks: frozenset[int]) -> list[DistributedDataParallel]:
-    """Return the DDP modules that average over exactly `ranks`.
-
-    Raises:
-        PipelineError: one of them also manages parameters outside the model.
-    """
-    ddps = [ddp for ddp in layout.ddps if ranks_of(ddp.process_group) == ranks]
-    parameter_ids = {*map(id, layout.parameters.values())}
-    for ddp in ddps:
-        outside = next(
-            (name for name, p in ddp.named_parameters() if p.requires_grad and id(p) not in parameter_ids), None
-        )
-        if outside is not None:
-            raise PipelineError(
-                f"attach: the DDP around this model also averages {outside!r}, which is outside the module that was "
-                "passed; pass the DDP module to attach"
-            )
-    return ddps
+    """Return the DDP modules that average over exactly `ranks`."""
+    return [ddp for ddp in layout.ddps if ranks_of(ddp.process_group) == ranks]
 
 
 def disable_all_reduces(
-    layout: ModelLayout, ranks: frozenset[int], undo: ExitStack, before_join_ends: Callable[[], None]
+    layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack, before_join_ends: Callable[[], None]
 ) -> None:
-    """Switch off the DDP modules that `find_redundant_ddps` returns.
+    """Switch off the DDP modules that `find_redundant_ddps` returns, or raise unless their parameters are `sent`.
 
     Their forward passes run as under ``no_sync()``. A no-op communication hook would not do: DDP would still broadcast
     buffers and reduce its map of used parameters.
     """
     for ddp in find_redundant_ddps(layout, ranks):
+        refuse_unsent("DDP", ddp_bucketed_parameters(ddp), sent, ddp.named_parameters())
         undo.callback(_restore_reducer, ddp)
         disconnect_ddp_reducer(ddp)  # a PipelineStage prepares the reducer itself, whatever the flags say
         _disabled[ddp] = _Pause()
@@ -95,14 +84,15 @@ def disable_all_reduces(
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
 
 
-def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
+def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack) -> None:
     """Make the DDP modules that span the whole world average only within each node.
 
-    `ranks` has one rank of each node; the pipeline synchronizes these instead of DDP. All ranks must call this.
+    `ranks` has one rank of each node; the pipeline synchronizes `sent` between these instead of DDP. All ranks must call this.
     """
     for ddp in layout.ddps:
         is_wider = 1 < len(ranks) < len(ranks_of(ddp.process_group)) == dist.get_world_size()
         if is_wider and ddp not in _disabled and not ddp_hooks(ddp) and (groups := find_twin_groups(ranks)):
+            refuse_unsent("DDP", ddp_bucketed_parameters(ddp), sent, ddp.named_parameters())
             undo.callback(_restore_reducer, ddp)
             undo.callback(setattr, ddp, "process_group", ddp.process_group)
             ddp.process_group = join_subgroup([list(node) for node in zip(*groups, strict=True)])

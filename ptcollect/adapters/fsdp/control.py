@@ -8,10 +8,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
+from ptcollect.adapters.model.conflicts import refuse_unsent
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups, ranks_of
 from ptcollect.adapters.nodes import join_subgroup
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import Leaves
 
 
 def find_replica_group(layout: ModelLayout) -> Any:
@@ -20,13 +22,13 @@ def find_replica_group(layout: ModelLayout) -> Any:
     return next((group for ranks, group in groups.items() if len(groups) == 1 and len(ranks) > 1), None)
 
 
-def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
-    """Keep FSDP from averaging between `ranks`. All ranks must call this.
+def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack) -> None:
+    """Keep FSDP from averaging between `ranks`, to which a pipeline sends the parameters `sent`. All ranks must call this.
 
     If `ranks` are only some of the replicas, such as one of each node, FSDP still averages within the nodes.
 
     Raises:
-        PipelineError: another pipeline has done so, or `ranks` do not divide the replicas evenly.
+        PipelineError: another pipeline has done so, a trained parameter is not sent, or `ranks` do not divide the replicas evenly.
     """
     for name, unit in layout.units.items():
         replicas = ranks_of(unit.mesh_replicate_group)
@@ -36,6 +38,7 @@ def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: E
             raise PipelineError(
                 f"another pipeline already synchronizes the replicas of {name!r}; call remove() on its handle first"
             )
+        refuse_unsent(f"the FSDP module {name!r}", unit.list_shards(), sent, layout.parameters.items())
         undo.push(unit.confine_all_reduce(None if replicas <= ranks else _join_complement(ranks, replicas)))
 
 

@@ -43,9 +43,19 @@ def vote_on_step(step: ShardStep, *, has_state: bool) -> bool:
         flag_name = fingerprint(" ".join(step.reduced[group])).hex()
         try:
             has_nonfinite = bool(find_flags("sync_fsdp", {flag_name: has_nonfinite}, group))
-        except TreeMismatchError as error:
-            raise TreeMismatchError(
-                "sync_fsdp: expected all ranks to reduce the same parameters in the same order, but they differed in "
-                "this backward pass, so its gradients are wrong; use every parameter on all ranks or on none"
-            ) from error
+        except TreeMismatchError:
+            try:  # the same comparison in words, to name what differs
+                find_flags("sync_fsdp", {f"{i}: {leaf}": False for i, leaf in enumerate(step.reduced[group])}, group)
+            except TreeMismatchError as error:
+                raise explain_unequal_use(error) from None
+            raise
     return has_nonfinite
+
+
+def explain_unequal_use(error: TreeMismatchError) -> TreeMismatchError:
+    """Return the error for ranks whose reduce-scatters differ, with the finding of `error` but not its advice."""
+    return TreeMismatchError(
+        "sync_fsdp: expected all ranks to reduce the same parameters in the same order, but they differ in "
+        f"{str(error).partition(';')[0]}; use every parameter on all ranks or on none. For the unused parameters of a "
+        "module that runs, a recent torch has model.set_reduce_scatter_unused_params(True)"
+    )

@@ -6,9 +6,11 @@ over the pipeline's ranks wastes traffic, and one that shards over them corrupts
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.model.deepspeed import SWITCH_TO_FSDP2, check_deepspeed
@@ -115,6 +117,29 @@ def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
             raise PipelineError(
                 f"attach: {other.owner} already synchronizes this model; call remove() on its handle first"
             )
+
+
+def refuse_unsent(wrapper: str, averaged: Iterable[Tensor], sent: Leaves, named: Iterable[tuple[str, Tensor]]) -> None:
+    """Raise a PipelineError unless all trained parameters that `wrapper` has `averaged` so far will be `sent`."""
+    ids = set(map(id, sent.values()))
+    param = next((param for param in averaged if param.requires_grad and id(param) not in ids), None)
+    if param is not None:
+        names = (repr(name) for name, each in named if each is param)
+        raise PipelineError(
+            f"expected to send all parameters that {wrapper} averages, because its all-reduce is switched off, but it "
+            f"also averages {next(names, f'one of the shape {tuple(param.shape)}')}, which is outside the module that "
+            "was passed, or was marked as ignored too late; pass the outermost module, and mark parameters before "
+            "wrapping"
+        )
+
+
+def refuse_meta_parameters(caller: str, params: Leaves) -> None:
+    """Raise a PipelineError for a trained meta parameter, whose gradient hook would not survive its materialization."""
+    if name := next((name for name, param in params.items() if param.is_meta and param.requires_grad), None):
+        raise PipelineError(
+            f"{caller}: expected parameters with values, but {name!r} is on the meta device, and the tensor that "
+            f"replaces it would not be synchronized; call {caller} after to_empty() and after loading the weights"
+        )
 
 
 def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | None) -> None:

@@ -142,6 +142,11 @@ class ModelLayout:
         return frozenset(name for name, param in self.parameters.items() if id(param) in ids)
 
     @cached_property
+    def shared(self) -> Leaves:
+        """The parameters that the adapters synchronize: all plain ones that are not `ignored`."""
+        return {name: param for name, param in self.plain_parameters.items() if name not in self.ignored}
+
+    @cached_property
     def possibly_added(self) -> Leaves:
         """The parameters that seem to be excluded from DDP or FSDP2, but may just have been added after wrapping.
 
@@ -157,7 +162,7 @@ class ModelLayout:
     def unmanaged(self) -> Leaves:
         """The parameters that no wrapper manages, and that the user has not excluded."""
         ids = {id(param) for wrapper in self.wrappers for param in wrapper.list_parameters()}
-        return {name: p for name, p in self.plain_parameters.items() if id(p) not in ids and name not in self.ignored}
+        return {name: p for name, p in self.shared.items() if id(p) not in ids}
 
     def find_rank_local(self, pipeline: Pipeline, group: Group | None) -> frozenset[str]:
         """Return the names of the rank-local parameters, which `pipeline` must not synchronize.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipeline
-from ptcollect.adapters.model.conflicts import refuse_fsdp1_shards, refuse_inner_ddp
+from ptcollect.adapters.model.conflicts import refuse_fsdp1_shards, refuse_inner_ddp, refuse_meta_parameters
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.model.rules import check_model_rules
@@ -95,6 +95,7 @@ def overlap(
             f"overlap({pipeline.as_typed}, ...): parameter {cut!r} is a DTensor, which overlap does not support; under "
             'FSDP2, use sync_fsdp(pipeline, model, mesh["replicate"]), and otherwise call sync_grads after backward'
         )
+    refuse_meta_parameters("overlap", params)
     check_model_rules(pipeline, layout, group)
     align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)
     handle = Overlap(pipeline, params, state, options, module)
