@@ -51,8 +51,10 @@ def update_muon(weights: Tensor, grad: Tensor, state: dict[str, Any], options: d
     """Take one step of Muon on a stack of whole matrices, in place. The options are those of `torch.optim.Muon`."""
     if "momentum_buffer" not in state:
         state["momentum_buffer"] = torch.zeros_like(weights)
-    average = state["momentum_buffer"].lerp_(grad, 1 - options["momentum"])
-    direction = grad.lerp(average, options["momentum"]) if options.get("nesterov", True) else average
+    # OneCycleLR and CyclicLR add max_momentum, and cycle the first of the betas if an optimizer has those.
+    momentum = options["betas"][0] if "max_momentum" in options else options["momentum"]
+    average = state["momentum_buffer"].lerp_(grad, 1 - momentum)
+    direction = grad.lerp(average, momentum) if options.get("nesterov", True) else average
     lr_factor = LR_FACTORS[options.get("adjust_lr_fn") or "original"](*weights.shape[1:])
     weights.mul_(1 - options["lr"] * options["weight_decay"])
     weights.sub_(orthogonalize(direction, options), alpha=options["lr"] * lr_factor)
@@ -118,7 +120,6 @@ class ShardedOptimizer(torch.optim.Optimizer):
     - All ranks skip an overflow, but each GradScaler keeps its own scale. Test ``grad_norm.isfinite()``, not the scale.
     - `state_dict` takes 12 bytes per AdamW parameter on every rank. For large models, pass ``rank0_only=True``, save
       on rank 0, and read with ``torch.load(path, mmap=True)``.
-    - ``OneCycleLR`` and ``CyclicLR`` cycle only `betas`, and not Muon's momentum.
     - ``differentiable`` and coupled weight decay raise. ``foreach``, ``fused`` and ``capturable`` have no effect.
 
     Args:
@@ -250,6 +251,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
         groups, states = [], {}
         for own, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
             options = own | saved | {"muon": own["muon"] or saved.get("muon", False)}
+            if "betas" not in saved and "max_momentum" in saved:  # a scheduler has cycled the momentum of torch's Muon
+                options["betas"] = (saved["momentum"], own["betas"][1])
             make_units(options | {"params": own["params"]})  # raises before anything has changed
             groups.append(options)
             for param, key in zip(own["params"], saved["params"], strict=True):

@@ -288,6 +288,8 @@ SCHEDULERS = [
     partial(lr_scheduler.ExponentialLR, gamma=0.8),
     partial(lr_scheduler.CosineAnnealingLR, T_max=8),
     partial(lr_scheduler.OneCycleLR, max_lr=0.05, total_steps=10, cycle_momentum=False),
+    partial(lr_scheduler.OneCycleLR, max_lr=0.05, total_steps=10, base_momentum=0.3),
+    partial(lr_scheduler.CyclicLR, base_lr=0.01, max_lr=0.05, step_size_up=2, base_momentum=0.3),
 ]
 
 
@@ -304,8 +306,7 @@ def compare_random_program(rank, n, seed, is_muon):
     params, twins = ([nn.Parameter(start + offset) for start in starts] for offset in (rank, 0))
     optimizer = ShardedOptimizer([{"params": params} | marker | options], codec=None)
     reference = (torch.optim.Muon if is_muon else torch.optim.AdamW)([{"params": twins} | options])
-    cycle_betas = partial(lr_scheduler.CyclicLR, base_lr=0.01, max_lr=0.05, step_size_up=2, cycle_momentum=not is_muon)
-    schedule = rng.choice([*SCHEDULERS, cycle_betas])
+    schedule = rng.choice(SCHEDULERS)
     scheduler, reference_scheduler = schedule(optimizer), schedule(reference)
     for _ in range(5):
         for param, twin in zip(params, twins, strict=True):
