@@ -191,10 +191,9 @@ def test_a_pipeline_with_deepspeeds_all_reduce_still_enabled_warns_and_trains_co
 
 
 @pytest.mark.parametrize("name", UNDONE)
-def test_diloco_warns_if_zero_overwrites_its_outer_steps(world, name):
+def test_diloco_raises_if_zero_would_overwrite_its_outer_steps(world, name):
     for outcomes in world:
-        assert not outcomes[name].error
-        assert any(re.search(f"undoes every round.*{TWO_WAYS}", text) for text in outcomes[name].warnings)
+        assert re.search(f"undoes every round.*{TWO_WAYS}", outcomes[name].error)
 
 
 @pytest.mark.parametrize("name", REFUSED)
@@ -234,6 +233,18 @@ def resume_between_nodes(groups, folder):
     return train(engine, range(3, STEPS))
 
 
+def train_zero_1_with_sync_grads(groups, is_postponed):
+    engine = start_engine(*build_model(), 1, groups)
+    engine.enable_backward_allreduce = not is_postponed
+
+    def sync():
+        pc.sync_grads("dense", engine.module, group=groups.between_nodes)
+        if is_postponed:
+            engine.allreduce_gradients()
+
+    return train(engine, before_step=sync)
+
+
 def run_node_cases(rank, n, folder):
     import_deepspeed()
     import deepspeed_nodes
@@ -246,6 +257,7 @@ def run_node_cases(rank, n, folder):
     for pipeline in ("dense", DILOCO):
         for stage in (0, 2):
             cases["attach", pipeline, stage] = partial(train_with_attach, pipeline, stage, groups=groups)
+    cases |= {("sync_grads", flag): partial(train_zero_1_with_sync_grads, groups, flag) for flag in (False, True)}
     outcomes = {name: record_outcome(case) for name, case in cases.items()}
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         deepspeed_nodes.main()
@@ -271,11 +283,17 @@ def test_diloco_between_nodes_resumes_bitwise(nodes):
 
 
 @pytest.mark.parametrize("pipeline", ["dense", DILOCO])
-def test_attach_across_per_node_engines_warns_only_if_zero_bypasses_the_pipeline(nodes, pipeline):
+def test_attach_across_per_node_engines_raises_only_if_zero_bypasses_the_pipeline(nodes, pipeline):
     for outcomes in nodes:
         assert_matches(outcomes["attach", pipeline, 0], REPLICAS[pipeline], pipeline)
         assert not outcomes["attach", pipeline, 0].warnings
-        assert any(re.search(f"its own.*{TWO_WAYS}", text) for text in outcomes["attach", pipeline, 2].warnings)
+        assert re.search(f"its own.*{TWO_WAYS}", outcomes["attach", pipeline, 2].error)
+
+
+def test_sync_grads_between_nodes_raises_only_if_zero_1_has_taken_the_gradients(nodes):
+    for outcomes in nodes:
+        assert re.search(f"its own buffers.*{TWO_WAYS}", outcomes["sync_grads", False].error)
+        assert_matches(outcomes["sync_grads", True], REPLICAS["dense"], "dense")
 
 
 def test_the_example_learns_and_compresses(nodes):

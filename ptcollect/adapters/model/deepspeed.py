@@ -39,19 +39,22 @@ def refuse_deepspeed_engine(pipeline: Pipeline, layout: ModelLayout, group: Grou
 
 
 def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Warn if an engine around the model repeats the work of `pipeline`, or does not use its result.
+    """Warn if an engine around the model repeats the work of `pipeline`.
 
     Raises:
-        PipelineError: the engine averages over the same ranks, and training would be wrong.
+        PipelineError: the engine does not use the result of `pipeline`, and training would be wrong.
     """
     for engine in _find_engines(layout) if _get_engine_class() else ():
         bypass, repeats = _explain_bypass(engine, caller), _shares_ranks(engine, pipeline, group)
         owner = next((claim.owner for claim in layout.claims), f"{caller}({pipeline.as_typed}, ...)")
-        if repeats and bypass and caller == "overlap" and _reduces_in_parts(engine):
+        # DeepSpeed's own mean can stand in for that of a gradient pipeline, but not for an outer step.
+        is_replaced = repeats and caller != "sync_params"
+        is_lost = not is_replaced and len(find_peers(pipeline, group)) > 1
+        leaks = repeats and caller == "overlap" and _reduces_in_parts(engine)
+        if bypass and (is_lost or leaks):
             raise PipelineError(f"{owner}: {bypass}; {_FIXES}")
-        if repeats or (bypass and len(find_peers(pipeline, group)) > 1):
-            problem = bypass if bypass and (caller == "sync_params" or not repeats) else _REPEATS
-            warn_caller(f"{owner}: {problem}; {_FIXES}", RuntimeWarning)
+        if repeats:
+            warn_caller(f"{owner}: {_REPEATS}; {_FIXES}", RuntimeWarning)
 
 
 def _shares_ranks(engine: Any, pipeline: Pipeline, group: Group | None) -> bool:
@@ -65,8 +68,9 @@ def _explain_bypass(engine: Any, caller: str) -> str:
     if caller == "sync_params":
         has_copies = engine.basic_optimizer is not None and engine.optimizer is not engine.basic_optimizer
         return "DeepSpeed steps its own copy of the weights, which undoes every round" if has_copies else ""
-    # ZeRO-1 takes the gradients after backward, and higher stages during it.
-    if engine.zero_optimization_stage() >= (1 if caller == "sync_grads" else 2):
+    # ZeRO-1 takes the gradients after backward, unless the loop postpones that, and higher stages during it.
+    is_too_late = caller == "sync_grads" and all(param.grad is None for param in engine.parameters())
+    if engine.zero_optimization_stage() >= (1 if is_too_late else 2):
         return "DeepSpeed moves the gradients into its own buffers, so its steps miss the pipeline's result"
     return ""
 
