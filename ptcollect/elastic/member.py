@@ -73,6 +73,8 @@ class Rounds:
     ) -> None:
         self._island, self._every, self._limit, self._offload, self._callback = island, every, limit, offload, log
         params, buffers = island.list_contributed_tensors()
+        if not offload and any(param.is_mps for param in params.values()):
+            raise PipelineError("rounds: a round runs on a second thread, which MPS does not allow; pass offload=True")
         self._pipeline = with_buffers(pipeline, buffers)
         self._identity = Identity(
             name=run,

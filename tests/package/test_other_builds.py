@@ -1,6 +1,7 @@
 """Tests of builds of torch that CI cannot install: Apple's, NVIDIA's prereleases, early XCCL, and 2.7.0."""
 
 import threading
+import warnings
 from unittest import mock
 
 import pytest
@@ -17,6 +18,8 @@ from ptcollect.interpreters.runtime.streams import SideStreams
 from ptcollect.interpreters.step.exposed_time import WaitTimer
 from ptcollect.interpreters.step.meter import Meter
 from ptcollect.measure.devices import get_device_id
+from tests.adapters.replicas import build_model, build_sgd, train
+from tests.elastic.test_rounds import Alone
 from tests.support import scripts
 from tests.support.ranks import on_ranks
 
@@ -86,3 +89,33 @@ def test_on_mps_gradients_are_sent_after_backward_and_on_its_thread(rank, n, wra
             assert set(log[2:]) == {threading.get_ident()}
             assert [layer.weight.grad.item() for layer in model] == [0.5, 0.5]
         handle.remove()
+
+
+@on_ranks(2)
+def test_on_mps_start_runs_on_the_calling_thread_and_background_rounds_raise(rank, n):
+    threads = []
+
+    @pc.transform
+    async def note_thread(tree, reduce):
+        threads.append(threading.get_ident())
+        return await reduce(tree)
+
+    model = build_model()
+    optimizer = build_sgd(model)
+    handle = pc.attach(pc.chain(pc.streaming_diloco(2, fragments=1, delay=1), pc.average()), model, optimizer)
+    with mock.patch.object(communicator, "_find_devices", return_value={MPS}):
+        mean, _ = pc.chain(note_thread(), pc.ring_reduce()).start(torch.tensor(float(rank))).wait()
+        assert (mean.item(), threads) == (0.5, [threading.get_ident()])
+        with pytest.raises(pc.PipelineError, match="MPS does not allow; pass offload=True, or delay=0"):
+            train(model, optimizer, range(3))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".* that the ranks have not averaged")
+        handle.remove()
+
+
+def test_on_mps_elastic_rounds_need_offload():
+    pipeline = pc.chain(pc.diloco(1), pc.ring_reduce())
+    with mock.patch.object(torch.Tensor, "is_mps", new=True):
+        with pytest.raises(pc.PipelineError, match="MPS does not allow; pass offload=True"):
+            pc.rounds(pipeline, build_model(), Alone(), every=60.0, new=True)
+        pc.rounds(pipeline, build_model(), Alone(), every=60.0, new=True, offload=True).close()
