@@ -7,7 +7,8 @@ import threading
 import weakref
 from collections.abc import Callable
 
-from ptcollect.foundation.torch_internals import at_end_of_backward
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.torch_internals import at_end_of_backward, in_compiled_autograd
 from ptcollect.foundation.tracebacks import drop_internal_frames
 
 _serial_numbers = itertools.count()
@@ -30,12 +31,31 @@ class Turn:
         Call this from an end-of-backward callback.
         """
         # Only autograd holds the queue, so a pass that fails leaves nothing behind.
-        queue = _thread.queue() if hasattr(_thread, "queue") else None
+        queue = _find_queue()
         if queue is None or queue.has_run:
             queue = _Queue()
             _thread.queue = weakref.ref(queue)
         queue.functions[self._number] = function
         at_end_of_backward(queue.run)
+
+
+@eager
+def reserve_turns(_: object) -> None:
+    """As the first hook of a tensor, make the turns run before the callbacks that its other hooks queue twice.
+
+    That is how AdaScale waits for DDP's result: a callback that a callback queues runs after all direct ones.
+    """
+    if not in_compiled_autograd():
+        at_end_of_backward(lambda: at_end_of_backward(_run_turns))
+
+
+def _run_turns() -> None:
+    if (queue := _find_queue()) is not None:
+        queue.run()
+
+
+def _find_queue() -> _Queue | None:
+    return _thread.queue() if hasattr(_thread, "queue") else None
 
 
 class _Queue:

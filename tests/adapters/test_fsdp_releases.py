@@ -80,3 +80,15 @@ def test_a_newer_torch_gets_one_warning_under_fsdp(rank, n):
     assert count_warnings("3.0.0", [build_model()]) == 0
     for version, count in {"2.9.0": 0, "2.16.3+cu130": 0, "2.100.0.dev20270101": 1, "3.0.0a0+git1234": 1}.items():
         assert count_warnings(version, [shard(mesh), shard(mesh)]) == count
+
+
+@on_ranks(2)
+def test_torch_2_8_raises_on_gloo_unless_fsdp_sums(rank, n):
+    model = shard(build_mesh(1, n))
+    with mock.patch("torch.__version__", "2.8.0"):
+        with pytest.raises(pc.PipelineError, match=r"mean on gloo needs torch 2.9.*set_force_sum_reduction_for_comms"):
+            pc.attach(INT8, model)
+        for module in (model, model[0], model[2]):
+            module.set_force_sum_reduction_for_comms(True)
+        pc.attach(MEAN, model, group=model[0].weight.device_mesh["replicate"])
+        assert_close(run_backward(model), [compute_gradients(n).mean(0)])

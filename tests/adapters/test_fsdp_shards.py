@@ -190,3 +190,27 @@ def test_unsupported_pipelines_and_weight_codecs_between_shards_are_rejected(ran
         pc.sync_fsdp(DENSE, model, weights=pc.codecs.randk(0.5))
     with pytest.raises(TypeError, match="call without group="):
         pc.sync_fsdp(DENSE, model, None, weights="int8")
+
+
+class Experts(torch.nn.Module):
+    """Two experts of equal size and a bias, in one FSDP unit."""
+
+    def __init__(self, size):
+        super().__init__()
+        self.first, self.second, self.bias = (torch.nn.Parameter(torch.ones(4, size)) for _ in range(3))
+
+    def forward(self, expert, factor=1.0):
+        return factor * ((self.first, self.second)[expert] + self.bias).sum()
+
+
+@on_ranks(2, pipeline=("dense", "sqrt8", "int8", "bf16"), size=(5, 256), is_frozen=in_turn([False, True]))
+def test_ranks_that_use_different_experts_of_one_unit_raise(rank, n, pipeline, size, is_frozen):
+    model = fully_shard(Experts(size))
+    pc.attach(pipeline, model)
+    for expert in (0, 1):  # the same on all ranks
+        model(expert, 1.0 + rank).backward()
+    means = [param.grad.full_tensor().mean().item() for param in model.parameters()]
+    assert means == pytest.approx([1.5, 1.5, 3.0], rel=0.02)
+    (model.second, model.first)[rank].requires_grad_(not is_frozen)
+    with pytest.raises(pc.TreeMismatchError, match=r"differ in leaf '.*first.*use every parameter on all ranks"):
+        model(rank).backward()

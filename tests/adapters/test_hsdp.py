@@ -2,6 +2,7 @@
 
 import os
 from contextlib import contextmanager
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -233,8 +234,8 @@ def test_invalid_groups_duplicate_pipelines_and_missing_gradients_raise(rank, n)
     pc.sync_fsdp(INT8, model, mesh["replicate"])
     with pytest.raises(pc.PipelineError, match="another pipeline already synchronizes the replicas"):
         pc.attach(build_diloco(2), model, optimizer)
-    for param in model.parameters():
-        param.register_post_accumulate_grad_hook(lambda param: setattr(param, "grad", None))
+    clear_at_the_end = partial(torch.autograd.Variable._execution_engine.queue_callback, model.zero_grad)
+    model[0].register_forward_hook(lambda *args: args[2].register_hook(lambda _: clear_at_the_end()) and None)
     with pytest.raises(pc.PipelineError, match="got none, so the replicas were not averaged"):
         run_backward(model)
 

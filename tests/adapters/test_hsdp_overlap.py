@@ -20,6 +20,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
+from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.reducers import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks
@@ -173,7 +174,7 @@ def test_sync_fsdp_averages_gradients_in_place(rank, n):
     model = build(mesh["shard"])
     handle = pc.sync_fsdp(INT8, model, mesh["replicate"])
     for param in model.parameters():
-        param.register_post_accumulate_grad_hook(lambda p: addresses.update({p: p.grad.to_local().data_ptr()}))
+        on_gradient(param, lambda p: addresses.update({p: p.grad.to_local().data_ptr()}))
     model(make_input(0, rank), probe=wait_for_bytes(handle)).backward()
     assert_close([param.grad for param in model.parameters()], compute_mean(n, 0), atol=1e-3)
     assert [p.grad.to_local().data_ptr() for p in model.parameters()] == [addresses[p] for p in model.parameters()]
@@ -193,7 +194,13 @@ def test_gradients_are_resent_only_in_the_first_step_in_which_fsdp_reduces_a_lay
 
 @on_ranks(4)
 def test_a_gradient_that_a_hook_changes_after_its_reduction_is_sent_again(rank, n):
-    for change in (lambda p: p.grad.mul_(3), lambda p: p.grad.to_local().mul_(3), lambda p: setattr(p, "grad", None)):
+    for change in (
+        lambda p: p.grad.mul_(3),
+        lambda p: p.grad.to_local().mul_(3),
+        lambda p: p.grad.data.mul_(3),
+        lambda p: p.grad.to_local().data.mul_(3),
+        lambda p: setattr(p, "grad", None),
+    ):
         pair = Pair()
         shards = [model.layers[2].weight for model in (pair.model, pair.twin)]
         wait = wait_for_bytes(pair.handle)

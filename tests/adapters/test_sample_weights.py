@@ -3,6 +3,8 @@
 import pytest
 import torch
 from torch.distributed.algorithms.join import Join
+from torch.distributed.device_mesh import init_device_mesh
+from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from ptcollect.foundation.leaves.dtensors import local
@@ -11,11 +13,13 @@ from tests.adapters.replicas import (
     LR,
     MEAN,
     assert_close,
+    assert_equal_on_ranks,
     build_model,
     build_sgd,
     compute_loss,
     flatten,
     load,
+    make_batch,
     save_on_first_rank,
 )
 from tests.support.ranks import in_turn, on_ranks
@@ -162,6 +166,77 @@ def test_accumulated_gradients_are_averaged_when_the_last_micro_batch_is_empty(r
     (compute_loss(model, 1, rank) * torch.nan).backward()
     sum(compute_loss(reference, 0, other) / n for other in range(n)).backward()
     assert_close(*([param.grad for param in each.parameters()] for each in (model, reference)))
+
+
+@on_ranks(4, layout=("plain", "ddp", "ddp_view", "nodes", "fsdp", "hsdp"), pipeline=in_turn(["dense", "int8"]))
+def test_a_pass_without_samples_keeps_the_mean_of_earlier_passes(rank, n, layout, pipeline):
+    model, reference, tokens = layouts.build(layout), build_model().double(), []
+    layouts.attach(layout, pipeline, model, weight=lambda: tokens[-1])
+    for step, counts in enumerate([[1, 2, 3, 4], [0] * n, [0] * n, [0, 1, 0, 3], [0] * n]):
+        tokens.append(counts[rank])
+        (compute_loss(model, step, rank) * (1 if counts[rank] else torch.nan)).backward()
+        for other in filter(counts.__getitem__, range(n)):
+            (compute_loss(reference, step, other) * counts[other] / sum(counts)).backward()
+        grads = ([param.grad for param in each.parameters()] for each in (model, reference))
+        assert_close(*grads, atol=1e-5 if pipeline == "dense" else 3e-2)
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_the_weight_function_is_called_once_in_a_synchronized_pass_and_not_under_no_sync(rank, n, layout):
+    model, counts = layouts.build(layout), [1 + rank] * 3
+    handle = pc.attach(MEAN, model, weight=counts.pop)
+    for step, is_synced in enumerate([True, True, False, True]):
+        with torch.enable_grad() if is_synced else handle.no_sync():
+            compute_loss(model, step, rank).backward()
+    assert not counts
+
+
+def compute_crossing_loss(model, rank, group, is_reentrant=False):
+    """Return a loss that depends on the outputs of all ranks of `group`, as with gathered negatives."""
+
+    def center(outputs):
+        return outputs - pc.average()(outputs, group=group, differentiable=True)
+
+    outputs = model(make_batch(model, 0, rank))
+    centered = checkpoint(center, outputs, use_reentrant=True) if is_reentrant else center(outputs)
+    return (centered - rank).square().mean()
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp", "sync_grads"), is_reentrant=(False, True))
+def test_weight_raises_if_backward_crosses_ranks_and_the_advised_loss_is_right(rank, n, layout, is_reentrant):
+    group, weights = torch.distributed.new_group(), [1, 3]
+
+    def run_pass(factor, **options):
+        model = layouts.build("plain" if layout == "sync_grads" else layout)
+        if layout != "sync_grads":
+            pc.attach("dense", model, **options)
+        (factor * compute_crossing_loss(model, rank, group, is_reentrant)).backward()
+        if layout == "sync_grads":
+            pc.sync_grads("dense", model, **options)
+        return [param.grad for param in model.parameters()]
+
+    with pytest.raises(pc.PipelineError, match=r"backward pass of average\(\) has mixed .* \[0, 1\]; omit weight="):
+        run_pass(1, weight=lambda: weights[rank])
+    reference = build_model().double()
+    outputs = torch.stack([reference(make_batch(reference, 0, other)) for other in range(n)])
+    sum(weights[i] / 4 * (outputs[i] - outputs.mean(0) - i).square().mean() for i in range(n)).backward()
+    grads = run_pass(weights[rank] / pc.average()(float(weights[rank])))
+    assert_close(grads, [param.grad for param in reference.parameters()])
+
+
+@on_ranks(4, is_attached=(False, True))
+def test_weight_accepts_a_pass_that_crosses_other_ranks_and_an_earlier_pass_of_another_model(rank, n, is_attached):
+    mesh, model = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor")), build_model()
+    options = {"group": mesh["data"], "weight": lambda: 1 + rank // 2}
+    if is_attached:
+        pc.attach(MEAN, model, **options)
+    for _ in range(2):
+        compute_crossing_loss(build_model(), rank, None).backward()
+        compute_crossing_loss(model, rank, mesh["tensor"]).backward()
+        if not is_attached:
+            with torch.inference_mode():
+                pc.sync_grads(MEAN, model, **options)
+    assert_equal_on_ranks((param.grad for param in model.parameters()), mesh["data"].get_group())
 
 
 @on_ranks(2, layout=("plain", "ddp", "ddp_view"))

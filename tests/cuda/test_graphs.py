@@ -2,7 +2,6 @@
 
 import copy
 import warnings
-from contextlib import nullcontext
 from functools import partial
 from unittest import mock
 
@@ -40,8 +39,7 @@ README_CHAIN = 'chain(bucketize(), shard(), compress("sqrt8"), all_to_all_avg())
 def check_training(rank, n, wrapper, pipeline, captured, is_weighted):
     options = {"weight": lambda: 1 + 2 * rank} if is_weighted else {}
     expected = train_with_graph(wrapper, pipeline, "nothing", **options)
-    with pytest.warns(RuntimeWarning, match="not called again when a CUDA graph") if is_weighted else nullcontext():
-        weights = train_with_graph(wrapper, pipeline, captured, **options)
+    weights = train_with_graph(wrapper, pipeline, captured, **options)
     assert torch.equal(weights, expected)
     assert read_counters()["graph launches"] >= 3
 
@@ -50,10 +48,10 @@ def check_training(rank, n, wrapper, pipeline, captured, is_weighted):
     ("wrapper", "pipeline", "captured", "is_weighted"),
     [
         ("ddp", "dense", "step", False),
-        ("ddp", "dense", "step", True),
-        ("plain", "dense", "step", True),
+        ("plain", "dense", "step", False),
+        ("plain", "dense", "callable", True),
         ("ddp", "recipes.diloco(2)", "backward", False),
-        ("ddp", "recipes.diloco(2)", "backward", True),
+        ("ddp", "recipes.diloco(2)", "callable", True),
         ("ddp", "sqrt8", "callable", False),
         ("plain", "recipes.diloco(2)", "compiled", False),
     ],
@@ -64,11 +62,12 @@ def test_training_with_replays_equals_eager_training(wrapper, pipeline, captured
 
 
 def check_refused_training(rank, n, wrapper, pipeline, captured, message):
+    options = {"weight": lambda: 1 + 2 * rank} if message.startswith("weight") else {}
     if pipeline == "scheduled":
         pipeline = pc.chain(pc.all_reduce(), pc.scale(lambda step: 1 / (1 + step)))
     warnings.filterwarnings("ignore", ".*local steps that the ranks have not averaged")
     with pytest.raises(pc.PipelineError, match=message):
-        train_with_graph(wrapper, pipeline, captured)
+        train_with_graph(wrapper, pipeline, captured, **options)
 
 
 @pytest.mark.parametrize(
@@ -77,6 +76,9 @@ def check_refused_training(rank, n, wrapper, pipeline, captured, message):
         ("ddp", "recipes.diloco(23)", "step", r"CUDA graph.*call optimizer.step\(\) after each replay"),
         ("ddp", "chain(error_feedback(), compress('int8'), ring_reduce())", "backward", "not update its state"),
         ("plain", "scheduled", "step", "not update its state or its step count"),
+        ("ddp", "dense", "step", f"weight .*{FIX}"),
+        ("plain", "dense", "step", f"weight .*{FIX}"),
+        ("ddp", "recipes.diloco(2)", "backward", f"weight .*{FIX}"),
     ],
 )
 def test_a_capture_whose_replays_would_skip_work_raises(wrapper, pipeline, captured, message):
@@ -96,7 +98,7 @@ def check_device_reads(rank, n):
     mean, count, scaler = pc.all_reduce(), torch.ones((), device="cuda"), torch.amp.GradScaler()
     scaler.scale(count)
     assert_capture_raises(partial(mean, weight=count), f"weight .*{FIX}")
-    assert_capture_raises(partial(mean, weight=lambda: count), f"weight .*{FIX}")
+    assert_capture_raises(partial(mean, weight=lambda: 1), f"weight .*{FIX}")
     assert_capture_raises(partial(pc.compress("fp16")(mean), loss_scale=scaler), f"loss_scale .*{FIX}")
     if torch.__version__ >= "2.16":  # where torch rejects the copy itself, before CUDA invalidates the capture
         assert_capture_raises(partial(mean, group=build_gloo_group()), FIX)

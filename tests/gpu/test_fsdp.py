@@ -186,7 +186,7 @@ def check_different_heads(rank, n):
         fully_shard(module, mesh=mesh)
     handle = pc.attach(FEEDBACK, model)
     model(x, 0).backward()
-    with pytest.raises(pc.TreeMismatchError, match="reduce the same parameters"):
+    with pytest.raises(pc.TreeMismatchError, match=r"reduce the same parameters.*differ in .*first\.(weight|bias)"):
         model(x, rank).backward()
     assert handle.state["step"] == 1
 

@@ -15,6 +15,7 @@ from ptcollect.adapters.ddp.control import replace_all_reduce
 from ptcollect.adapters.ddp.hook import DDPHook, build_hook
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
+from ptcollect.adapters.sample_weights import WeightedPasses
 from ptcollect.foundation.torch_internals.models import find_replicate_ddps, is_replicate_ddp, pause_replicate_ddps
 
 
@@ -36,11 +37,14 @@ class DDPAttachment(Attachment):
     def _install(self, layout: ModelLayout, undo: ExitStack) -> DDPHook:
         ddp: Any = find_whole_ddp(self._arguments, layout)
         module = self._arguments.model if is_replicate_ddp(ddp) else ddp
-        options = self._arguments.run_options | {"weight": self._arguments.weight}
+        passes = None if self._arguments.weight is None else WeightedPasses(self._arguments.weight)
+        options = self._arguments.run_options | {"weight": None if passes is None else passes.read_weight}
         hook = build_hook(_AttachedHook, self._arguments.pipeline, module, ddp, options)
         undo.callback(hook.remove)
         undo.callback(replace_all_reduce(ddp, hook))
         self._joinable, self._claim.ranks, self._claim.parameters = ddp, hook.peers, find_managed(module)
+        if passes is not None:
+            passes.watch(self._claim.parameters, hook.peers, lambda: ddp.require_forward_param_sync, undo)
         return hook
 
     @contextmanager

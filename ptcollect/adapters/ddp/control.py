@@ -87,7 +87,7 @@ def disable_all_reduces(
 def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack) -> None:
     """Make the DDP modules that span the whole world average only within each node.
 
-    `ranks` has one rank of each node; the pipeline synchronizes `sent` between these instead of DDP. All ranks must call this.
+    `ranks` has one rank of each node; a pipeline synchronizes `sent` between them. All ranks must call this.
     """
     for ddp in layout.ddps:
         is_wider = 1 < len(ranks) < len(ranks_of(ddp.process_group)) == dist.get_world_size()

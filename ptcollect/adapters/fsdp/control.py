@@ -23,12 +23,13 @@ def find_replica_group(layout: ModelLayout) -> Any:
 
 
 def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack) -> None:
-    """Keep FSDP from averaging between `ranks`, to which a pipeline sends the parameters `sent`. All ranks must call this.
+    """Keep FSDP from averaging between `ranks`, for a pipeline that sends `sent`. All ranks must call this.
 
     If `ranks` are only some of the replicas, such as one of each node, FSDP still averages within the nodes.
 
     Raises:
-        PipelineError: another pipeline has done so, a trained parameter is not sent, or `ranks` do not divide the replicas evenly.
+        PipelineError: another pipeline has done so, a trained parameter is not sent, or `ranks` do not divide the
+            replicas evenly.
     """
     for name, unit in layout.units.items():
         replicas = ranks_of(unit.mesh_replicate_group)

@@ -12,6 +12,7 @@ from ptcollect.adapters.handle import NO_STATE, require_state
 from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, read_gradient_pipeline
 from ptcollect.adapters.model.conflicts import check_conflicts, refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
+from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.model.replicas import compare_replicas, find_differences
 from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.watch.drift import DriftCheck
@@ -26,6 +27,7 @@ from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.dispatch import run_for_adapter
+from ptcollect.interpreters.functional.crossings import refuse_weighted_crossing
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.interpreters.step.caller import AUXILIARY, Caller
 from ptcollect.stages.pipeline import Pipeline
@@ -80,6 +82,8 @@ def sync_grads(
     if pipeline.unchecked_partitions:
         check_model_rules(pipeline, layout, options.get("group"))
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))
+    if options.get("weight") is not None:
+        refuse_weighted_crossing(lambda: find_peers(pipeline, options.get("group")))
     drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:
         drift = _compare_new_parameters(pipeline, layout, options.get("group")) or drift

@@ -6,9 +6,8 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.errors import PeerLostError, PipelineError, warn_caller
+from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.events import is_capturing
-from ptcollect.foundation.options import read_weight
 
 _FIX = (
     'capture only the model, with torch.cuda.make_graphed_callables or torch.compile(mode="reduce-overhead"), or '
@@ -22,22 +21,16 @@ def build_capture_error(subject: str, reason: str, fix: str = _FIX) -> PipelineE
     return PipelineError(f"{subject} cannot be captured in a CUDA graph, because {reason}; {fix}")
 
 
-def read_captured_weight(weight: Any) -> Any:
-    """Return the value of the option ``weight`` during a capture. Every replay keeps it, so a function gets a warning.
-
-    Raises:
-        PipelineError: the value is on the GPU.
-    """
-    value = read_weight(weight) if callable(weight) else weight
-    if isinstance(value, Tensor) and value.is_cuda:
-        raise build_capture_error("weight", "the host must read its value from the device")
-    if callable(weight):
-        warn_caller(
-            "weight: the function is not called again when a CUDA graph is replayed, so every replay uses the present "
-            "weights; if they change between steps, capture only the model, with torch.cuda.make_graphed_callables",
-            RuntimeWarning,
+def refuse_captured_weight(weight: Any) -> None:
+    """Raise a PipelineError during a capture if the option ``weight`` may change, as every replay keeps its value."""
+    may_change = callable(weight) or (isinstance(weight, Tensor) and weight.is_cuda)
+    if may_change and is_capturing():
+        raise build_capture_error(
+            "weight",
+            "a replay can neither call a function nor read a tensor on the host",
+            "omit weight=, and multiply each rank's loss by a tensor that holds its weight divided by the ranks' mean "
+            "weight. Or capture only the model, with torch.cuda.make_graphed_callables. sync_grads also takes a number",
         )
-    return value
 
 
 def is_capture_error(error: RuntimeError) -> bool:

@@ -11,6 +11,7 @@ from torch.utils.hooks import RemovableHandle
 from ptcollect.foundation.leaves.dtensors import local, wrap_like_dtensor
 from ptcollect.foundation.leaves.dtypes import overwrite
 from ptcollect.foundation.torch_internals import get_sparse_parts, reconnect_gradient_hooks
+from ptcollect.foundation.torch_internals.hooks import own_hooks
 
 
 def gradient_dtype(param: Tensor) -> torch.dtype:
@@ -40,6 +41,7 @@ def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandl
         return None
     param.requires_grad_()
     handle: RemovableHandle = param.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]  # torch's own
+    own_hooks[handle.id] = hook
     reconnect_gradient_hooks(param)
     param.requires_grad_(trained)
     return handle

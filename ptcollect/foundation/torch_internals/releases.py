@@ -49,6 +49,9 @@ FSDP2_COLLECTIVES = Feature(
     "2.9",
     'run the pipeline between the replicas of HSDP, with group=mesh["replicate"] and without weights=',
 )
+FSDP2_ON_GLOO = Feature(
+    "FSDP2's mean on gloo", "2.9", "call set_force_sum_reduction_for_comms(True) on each FSDP module"
+)
 UNREGISTERED_GROUPS = Feature(
     "a group that torch.distributed has not registered",
     "2.9",

@@ -21,10 +21,12 @@ from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.state.formats import make_state
 from ptcollect.foundation.state.layout import StageStates, key_stage_states, order_stage_states
 from ptcollect.interpreters.functional.batched import batch_ranks, split_batch
+from ptcollect.interpreters.functional.crossings import note_crossing
 from ptcollect.interpreters.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
 from ptcollect.interpreters.functional.transposes import linearize
 from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.interpreters.runtime import engine
+from ptcollect.interpreters.runtime.process_groups import Members, members_of
 from ptcollect.interpreters.step.caller import Caller
 from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.replicas import SameEverywhere
@@ -125,6 +127,12 @@ class TracedCall:
         role = "".join(f"the {kind} pass of " for kind in reversed(self.derivatives))
         section = _Section(pipeline, role, self.context)
         tree, state = self._unflatten(section, tensors)
+        if "backward" in self.derivatives:
+            routes = section.sent(frozenset(self.paths), self.context)
+            dims = [
+                dim for dim in members_of(self.options.get("group")) if type(dim) is Members and routes.get(dim.axis)
+            ]
+            note_crossing(frozenset(rank for dim in dims for rank in dim.global_ranks), self.stage)
         caller = Caller(stage_options=self.context.call.options, is_direct=True)
         try:
             outcome = engine.run(section, tree, state, self.options, caller)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, read_captured_weight
+from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, refuse_captured_weight
 from ptcollect.foundation.leaves.dtypes import (
     fresh_copy,
     has_distinct_elements,
@@ -48,8 +48,8 @@ def read_options(pipeline: Pipeline, options: RunOptions) -> Options:
     reads_scale = (scale := options.get("loss_scale")) is not None and _needs_scale(pipeline)
     if reads_scale and isinstance(scale, torch.amp.GradScaler) and scale.is_enabled() and is_capturing():
         raise build_capture_error("loss_scale", "the host must read the GradScaler's scale from the device")
-    if "weight" in options and options["weight"] is not None and is_capturing():
-        options = {**options, "weight": read_captured_weight(options["weight"])}
+    if "weight" in options and options["weight"] is not None:
+        refuse_captured_weight(options["weight"])
     return Options.read(options, reads_scale=reads_scale)
 
 
