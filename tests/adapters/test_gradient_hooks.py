@@ -75,7 +75,8 @@ def test_a_hook_also_runs_on_the_replica_that_has_skipped_its_layer(rank, n):
 def test_an_optimizer_in_backward_steps_on_the_mean(rank, n):
     model = shard(build_mesh(2, 2))
     optimizers = {param: torch.optim.SGD([param], lr=0.1) for param in model.parameters()}
-    add_hooks(model, lambda param: (optimizers[param].step(), optimizers[param].zero_grad()) and None)
+    add_hooks(model, lambda param: optimizers[param].step())
+    add_hooks(model, lambda param: optimizers[param].zero_grad())
     pc.attach(FP16, model)
     for step in range(3):
         compute_loss(model, step, rank).backward()
