@@ -1,5 +1,7 @@
 """A parameter whose all-reduce `attach` switches off is sent, also if it was assigned after ``fully_shard``."""
 
+import time
+
 import pytest
 import torch
 from torch import nn
@@ -10,6 +12,7 @@ import ptcollect as pc
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, Reference, assert_close, build_diloco, build_model, build_sgd, train
 from tests.adapters.test_fsdp_steps import build_mesh
+from tests.adapters.test_hsdp_overlap import INT8, Net, make_input
 from tests.support.ranks import in_turn, on_ranks
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("fp16"), pc.average())
@@ -64,6 +67,24 @@ def test_a_tied_weight_is_averaged_if_only_its_second_name_was_assigned(rank, n)
     model[0].reshard()
     train(model, build_sgd(model), range(2))
     assert_close(model, Reference(n, model=build_tied()).train(range(2)).models[0], atol=2e-4)
+
+
+@on_ranks(2, shape=((2,), (2, 1)), is_one_unit=(True, False))
+def test_weights_that_were_tied_after_sharding_get_both_gradients(rank, n, shape, is_one_unit):
+    """FSDP then reduces the weight twice, as it does for the tied embeddings of transformers' models."""
+    mesh, models = build_mesh(*shape), [Net(), Net()]
+    for model in models:
+        for module in [*([] if is_one_unit else model.layers), model]:
+            fully_shard(module, mesh=mesh)
+        model.layers[2].weight = model.layers[1].weight
+    pc.attach(INT8, models[0])
+    # The pause lets an early call read what the last layer has delivered.
+    models[0].layers[1].register_full_backward_pre_hook(lambda *_: time.sleep(0.05))
+    for step in range(3):
+        for model in models:
+            model.zero_grad()
+            model(make_input(step, rank)).backward()
+        assert_close(*([param.grad for param in model.parameters()] for model in models), atol=1e-3)
 
 
 @on_ranks(2, pipeline=(FEEDBACK, build_diloco(2)))

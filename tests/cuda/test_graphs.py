@@ -65,7 +65,7 @@ def check_refused_training(rank, n, wrapper, pipeline, captured, message):
     options = {"weight": lambda: 1 + 2 * rank} if message.startswith("weight") else {}
     if pipeline == "scheduled":
         pipeline = pc.chain(pc.all_reduce(), pc.scale(lambda step: 1 / (1 + step)))
-    warnings.filterwarnings("ignore", ".*local steps that the ranks have not averaged")
+    warnings.filterwarnings("ignore", ".*local steps? that the ranks have not averaged")
     with pytest.raises(pc.PipelineError, match=message):
         train_with_graph(wrapper, pipeline, captured, **options)
 
