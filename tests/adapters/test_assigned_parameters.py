@@ -12,7 +12,7 @@ import ptcollect as pc
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, Reference, assert_close, build_diloco, build_model, build_sgd, train
 from tests.adapters.test_fsdp_steps import build_mesh
-from tests.adapters.test_hsdp_overlap import INT8, Net, make_input
+from tests.adapters.test_hsdp_overlap import INT8, Net, build, count_bytes, make_input
 from tests.support.ranks import in_turn, on_ranks
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("fp16"), pc.average())
@@ -76,15 +76,27 @@ def test_weights_that_were_tied_after_sharding_get_both_gradients(rank, n, shape
     for model in models:
         for module in [*([] if is_one_unit else model.layers), model]:
             fully_shard(module, mesh=mesh)
-        model.layers[2].weight = model.layers[1].weight
+        model.layers[2].weight = model.layers[0].weight
+        model.layers[2].bias.requires_grad_(False)  # or its version counter would reveal the second reduction
     pc.attach(INT8, models[0])
-    # The pause lets an early call read what the last layer has delivered.
-    models[0].layers[1].register_full_backward_pre_hook(lambda *_: time.sleep(0.05))
     for step in range(3):
         for model in models:
             model.zero_grad()
-            model(make_input(step, rank)).backward()
-        assert_close(*([param.grad for param in model.parameters()] for model in models), atol=1e-3)
+            # The pause lets an early call read what the last layer has delivered.
+            model(make_input(step, rank), probe=lambda: time.sleep(0.05)).backward()
+        assert_close(*([p.grad for p in model.parameters() if p.requires_grad] for model in models), atol=1e-3)
+
+
+@on_ranks(2)
+def test_replicas_with_such_a_weight_still_send_during_backward(rank, n):
+    model = build(build_mesh(n, 1))
+    model.layers[2].weight = model.layers[0].weight
+    handle = pc.attach(INT8, model)
+    totals = []
+    for step in range(2):
+        model(make_input(step, rank)).backward()
+        totals.append(count_bytes(handle))
+    assert totals[1] == 2 * totals[0]  # a repeated first step would end the overlap
 
 
 @on_ranks(2, pipeline=(FEEDBACK, build_diloco(2)))
