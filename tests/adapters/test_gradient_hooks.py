@@ -129,4 +129,4 @@ def test_a_parameter_without_other_tensor_hooks_has_none_after_the_first_step():
     model = build_model()
     pc.attach(MEAN, model, build_sgd(model))
     compute_loss(model, 0, 0).backward()
-    assert not any(param._backward_hooks for param in model.parameters())
+    assert all(param._backward_hooks is None for param in model.parameters())

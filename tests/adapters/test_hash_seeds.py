@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from ptcollect.foundation.leaves.tree import sorted_paths
 from tests.adapters import (
     test_attach,
     test_hsdp,
@@ -22,6 +23,13 @@ from tests.adapters.replicas import assert_close, compute_loss
 from tests.support import ranks
 
 TIED = ["conv0", "conv00", "conv1", "conv01", "conv2", "conv02", "10²", "010²"]
+
+
+def test_natural_order_is_total_and_keeps_the_order_of_ordinary_names():
+    ordinary = ["0.bias", "2.weight", "10.weight", "h", "h1", "h.2", "h.2.attn", "h.10.attn", "head"]
+    tied = ["10²", "conv01", "conv1", "conv01.bias", "conv1.bias", "conv2", "conv٣"]
+    for names in (ordinary, tied):
+        assert sorted_paths(names) == sorted_paths(reversed(names)) == names
 
 
 def check_seeds(rank, n):

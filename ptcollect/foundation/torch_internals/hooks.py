@@ -42,6 +42,9 @@ def register_tensor_hook(param: Any, hook: Callable[..., Any], *, first: bool = 
     return handle
 
 
-def has_user_tensor_hooks(param: Tensor) -> bool:
-    """Return whether `param` has hooks of ``register_hook`` that are not ptcollect's."""
-    return any(key not in own_hooks for key in param._backward_hooks or ())
+def remove_unless_before_user_hook(param: Any, handle: RemovableHandle) -> None:
+    """Remove the tensor hook `handle` if the user has registered no other on `param`."""
+    if all(key in own_hooks for key in param._backward_hooks or ()):
+        handle.remove()
+    if not param._backward_hooks:
+        param._backward_hooks = None  # autograd would still take the GIL for an empty dict
