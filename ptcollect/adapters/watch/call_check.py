@@ -40,7 +40,8 @@ class CallCheck(StepCheck):
         """Record a call on `params`, which averages the `trained` ones, and return its probe."""
         self._calls += 1
         self.averaged = set(map(id, trained.values()))
-        self._frozen = {id(params[name]): name for name in params.keys() - trained.keys()}
+        frozen = params.keys() - trained.keys() if len(trained) < len(params) else ()
+        self._frozen = {id(params[name]): name for name in frozen}
         return self.make_probe(lambda: trained)
 
     def count_calls(self) -> int:

@@ -118,7 +118,9 @@ class ModelCheck(StepCheck):
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
         is_bypassed = self.expects_calls and self.count_calls() in (history.calls, self._calls_at_gradient)
-        averaged = () if is_bypassed else self.averaged
+        averaged = set() if is_bypassed else self.averaged
+        if averaged.issuperset(map(id, params)):  # several times faster than the selection
+            return []
         return [param for param in params if id(param) not in averaged and id(param) not in history.dismissed]
 
     def name_suspects(self, optimizer: Any, params: list[Tensor]) -> dict[str, Suspect]:

@@ -91,7 +91,10 @@ class StepCheck(StepListener):
 
     def is_trained_by(self, optimizer: Any) -> bool:
         """Return whether `optimizer` holds a parameter that the pipeline averages."""
-        return not self.averaged.isdisjoint(map(id, list_parameters(optimizer)))
+        return any(map(self._has_averaged, optimizer.param_groups))
+
+    def _has_averaged(self, group: dict[str, Any]) -> bool:
+        return not self.averaged.isdisjoint(map(id, group["params"]))
 
     def before_step(self, optimizer: Any) -> None:
         if not self.has_closure:
@@ -128,7 +131,7 @@ class StepCheck(StepListener):
         return suspects
 
     def after_step(self, optimizer: Any) -> None:
-        groups = [each for each in optimizer.param_groups if not self.averaged.isdisjoint(map(id, each["params"]))]
+        groups = list(filter(self._has_averaged, optimizer.param_groups))
         self.has_seen_step |= bool(groups)
         if groups and not self.is_local_step():
             self._steps += 1
