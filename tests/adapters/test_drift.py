@@ -154,18 +154,3 @@ def test_replicas_that_differ_at_the_first_step_raise_with_adapter_specific_advi
     with pytest.raises(pc.TreeMismatchError, match=r"replicas differ: '0\.bias'") as caught:
         run()
     assert ("call sync_grads before optimizer.step()" in str(caught.value)) == (layout == "plain")
-
-
-@on_ranks(2)
-def test_sync_grads_before_backward_warns_that_there_are_no_gradients(rank, n):
-    model = build_model()
-    optimizer = build_sgd(model)
-    with layouts.record_warnings() as texts:
-        for step in range(10):
-            model.zero_grad()
-            pc.sync_grads(MEAN, model)
-            compute_loss(model, step, rank).backward()
-            optimizer.step()
-    (text,) = texts
-    assert "None on all ranks when sync_grads ran, so it averaged nothing; call it after backward()" in text
-    assert text.startswith("ptcollect: after 8 steps with equal gradients"), "programs filter by these words"

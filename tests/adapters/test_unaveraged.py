@@ -28,8 +28,9 @@ from tests.adapters.replicas import (
     take_step,
     train,
 )
+from tests.support import ranks
 from tests.support.ranks import in_turn, on_ranks
-from tests.support.right_programs.loop import average_by_hand, list_gradients
+from tests.support.right_programs.loop import average_by_hand, build_momentum, list_gradients
 
 ENTRIES = ("attach", "hook", "hook_without_module")
 
@@ -177,6 +178,13 @@ def test_an_embedding_with_few_used_rows_raises(rank, n, sparse):
     assert_step_is_refused(table, optimizer.step, "outside the model")
 
 
+@on_ranks(2)
+def test_sync_grads_before_backward_raises(rank, n):
+    pc.sync_grads(MEAN, model := build_model())
+    compute_loss(model, 0, rank).backward()
+    assert_step_is_refused(model, build_sgd(model).step, r"had no gradient\. Call sync_grads after backward\(\)")
+
+
 @on_ranks(2, entry=ENTRIES[:2])
 def test_a_loop_without_an_optimizer_is_warned_of_an_unfrozen_layer(rank, n, entry):
     model = build_model()
@@ -282,6 +290,20 @@ def test_sync_grads_leaves_an_unmarked_table_and_later_local_steps_alone(rank, n
         train(model, optimizer, range(1 + rank))
 
 
+@on_ranks(2)
+def test_a_head_that_was_frozen_under_sync_grads_may_then_train_locally(rank, n):
+    model = build_model()
+    model[4].requires_grad_(False)
+    compute_loss(model, 0, rank).backward()
+    pc.sync_grads(MEAN, model)
+    build_sgd(model[:4]).step()
+    model[4].requires_grad_(True)
+    alone = copy.deepcopy(model).double()
+    for each in (model, alone):
+        train(each, build_sgd(each[4]), range(2))
+    assert_close(model, alone)
+
+
 @on_ranks(4)
 def test_pipeline_stages_of_equal_shapes_are_compared_within_their_own_groups(rank, n):
     group = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))["dp"]
@@ -294,6 +316,25 @@ def test_pipeline_stages_of_equal_shapes_are_compared_within_their_own_groups(ra
             dist.all_reduce(grad, group=group.get_group())
         optimizer.step()
     assert_equal_on_ranks(model, group.get_group())
+
+
+def step_after_the_group_has_ended(rank, n):
+    model = build_model()
+    handle = pc.attach(build_diloco(2), model[:-1], optimizer := build_momentum(model[:-1]))
+    train(model, optimizer, range(2))
+    ddp = DistributedDataParallel(hooked := build_model())
+    connect("hook", ddp)
+    dist.barrier()
+    dist.destroy_process_group()
+    handle.remove()
+    take_step(hooked, build_sgd(hooked), 0, rank)
+    take_step(alone := build_model().double(), build_sgd(alone), 0, rank)
+    assert_close(hooked, alone)
+
+
+def test_a_model_trains_alone_after_the_process_group_has_ended():
+    ranks.run(2, step_after_the_group_has_ended, new=True)
+    ranks.discard(2)
 
 
 @on_ranks(2)

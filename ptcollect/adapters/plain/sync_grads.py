@@ -65,7 +65,7 @@ def sync_grads(
         PipelineError: `pipeline` is for parameters, it is stateful and `state` was omitted, DDP has already averaged
             the gradients, or a transform such as `torch.func.grad` forbids writing them.
         TreeMismatchError: a trained parameter differs between ranks at the first call, or after unequal optimizer
-            steps. ``optimizer.step()`` raises it for the gradient of a frozen parameter that differs between ranks.
+            steps. ``optimizer.step()`` raises it for a gradient that this call has skipped, and that differs.
         PtcollectError: as for `Pipeline.update`.
 
     >>> import torch, ptcollect as pc
@@ -91,10 +91,12 @@ def sync_grads(
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
     check = None if options.get("check") == "off" else find_call_check(pipeline, layout, options.get("group"))
-    step_probe = None if check is None else check.begin_call(layout.parameters, params)
+    step_probe = None if check is None else check.begin_call(params)
     caller = Caller("sync_grads", pipeline, probe=probe, step_probe=step_probe)
     state = reduce_gradients(pipeline, params, state, options, caller)
-    drift.report(probe, params)
+    if check is not None:
+        check.end_call(layout.parameters)
+    drift.report(probe)
     note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
     return state
 

@@ -49,8 +49,10 @@ class AttachmentCheck(ModelCheck):
         # Within a replica only a wrapper averages, and under FSDP2 the adapter, for the parameters that exist now.
         skipped = set(map(id, layout.unmanaged.values())) if within and not layout.units else ()
         averaged = {name: param for name, param in claim.parameters.items() if id(param) not in skipped}
-        super().__init__(claim.owner, handle, model, averaged, claim.ranks, within)
-        if claim.level == "weights":  # rounds follow the model, and need no gradients
+        has_rounds = claim.level == "weights"  # they follow the model as it changes, and need no gradients
+        super().__init__(claim.owner, handle, model, {} if has_rounds else averaged, claim.ranks, within)
+        if has_rounds:
+            self.averaged = set(map(id, averaged.values()))
             self.expects_calls, self._comparisons_of_added = False, self._within
         self._optimizers = weakref.WeakSet(optimizers)
         self._outside_hooks: dict[int, RemovableHandle | None] = {}

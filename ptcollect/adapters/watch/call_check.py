@@ -1,7 +1,7 @@
 """`CallCheck`: the `StepCheck` of `sync_grads`.
 
 Each call declares what is to be averaged, and a loop may stop calling at any time. So the only suspects are the
-gradients that the last call was given and has skipped, because their parameters were frozen.
+gradients that the last call was given and has skipped.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.interpreters.step.step_probe import StepProbe
 from ptcollect.stages.pipeline import Pipeline
 
-_FROZEN = (
-    "It was frozen, so the last call did not average it; call requires_grad_(True) before sync_grads, or set .grad to "
-    "None. If it belongs to one rank, do not pass it to sync_grads"
+_SKIPPED = (
+    "The last call did not average it, because it was frozen or had no gradient. Call sync_grads after backward(), and "
+    "unfreeze the parameter before. If it belongs to one rank, do not pass it to sync_grads"
 )
 _checks: Any = WeakIdKeyDictionary()  # by the group's record of parameters, and then by a call's first parameter
 
@@ -34,25 +34,31 @@ class CallCheck(StepCheck):
     def __init__(self, ranks: frozenset[int], name: str) -> None:
         super().__init__("sync_grads")
         self._comparisons = [Comparison(ranks, name)] if len(ranks) > 1 else []
-        self._calls, self._frozen = 0, dict[int, str]()
+        self._calls, self._skipped = 0, dict[int, str]()
 
-    def begin_call(self, params: Leaves, trained: Leaves) -> StepProbe | None:
-        """Record a call on `params`, which averages the `trained` ones, and return its probe."""
-        self._calls += 1
+    def begin_call(self, trained: Leaves) -> StepProbe | None:
+        """Return the probe for a call that averages the gradients of `trained`."""
         self.averaged = set(map(id, trained.values()))
-        frozen = params.keys() - trained.keys() if len(trained) < len(params) else ()
-        self._frozen = {id(params[name]): name for name in frozen}
         return self.make_probe(lambda: trained)
+
+    def end_call(self, params: Leaves) -> None:
+        """Record which of `params` the call has skipped: the frozen ones with a gradient, or all before backward."""
+        self._calls += 1
+        if any(param.grad is not None for param in params.values()):
+            params = {
+                name: param for name, param in params.items() if not param.requires_grad and param.grad is not None
+            }
+        self._skipped = {id(param): name for name, param in params.items()}
 
     def count_calls(self) -> int:
         return self._calls
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
-        is_after_call = self._frozen and self._calls != history.calls
-        return [param for param in params if id(param) in self._frozen] if is_after_call else []
+        is_after_call = self._skipped and self._calls != history.calls
+        return [param for param in params if id(param) in self._skipped] if is_after_call else []
 
     def name_suspects(self, optimizer: Any, params: list[Tensor]) -> dict[str, Suspect]:
-        return suspect_all({self._frozen[id(param)]: param for param in params}, _FROZEN, self._comparisons)
+        return suspect_all({self._skipped[id(param)]: param for param in params}, _SKIPPED, self._comparisons)
 
 
 def find_call_check(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> CallCheck | None:

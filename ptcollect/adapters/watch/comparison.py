@@ -10,16 +10,15 @@ import json
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from ptcollect.foundation.leaves.dtensors import local, shard_of
 from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.foundation.value import fingerprint
-from ptcollect.interpreters.runtime.generations import enter_generation
 
 _TENSORS, _ELEMENTS = 256, 16  # a posting of about 100 kB
 _TOLERANCE = 0.05  # of the norm; clipping on unlike processors changes the last bits, and other data changes all
@@ -31,38 +30,42 @@ class Comparison:
 
     def __init__(self, ranks: frozenset[int], name: str) -> None:
         self._size, self._patience = len(ranks), _PATIENCE
-        self._store: Any = None
-        with suppress(RuntimeError):  # the fake backend has no working store
+        # Not a store, which would keep its port after the process group has been destroyed.
+        self._prefix = ""
+        if dist.is_initialized():
             prefix = f"ptcollect/comparison/{fingerprint(f'{sorted(ranks)} {name}').hex()}"
-            self._store = enter_generation(get_store(dist.group.WORLD), prefix, dist.get_rank())
+            with suppress(RuntimeError):  # the fake backend has no working store
+                generation = get_store(dist.group.WORLD).add(f"{prefix}/rank {dist.get_rank()}", 1)
+                self._prefix = f"{prefix}/{generation}"  # a store outlives trials, and under torchrun also processes
 
     def find_difference(self, occasion: str, tensors: Mapping[str, Tensor]) -> str | None:
         """Return a name in `tensors` that differs on a rank with the same `occasion`. This waits for the device."""
-        if self._store is None or not tensors:
+        if not (self._prefix and tensors and dist.is_initialized()):
             return None
         names = list(tensors)[:: -(-len(tensors) // _TENSORS)]
         # A rank may hold another tensor, or another shard of it, under the same name.
         labels = {f"{name} {tensors[name].shape} {shard_of([tensors[name]])}": name for name in names}
         samples = {label: _sample(tensors[name]) for label, name in labels.items()}
+        store = PrefixStore(f"{self._prefix}/{occasion}", get_store(dist.group.WORLD))
         with suppress(dist.DistError):  # the store's host has ended
-            self._post(occasion, samples, labels)
-            return self._await_difference(occasion)
+            self._post(store, samples, labels)
+            return self._await_difference(store)
         return None
 
-    def _post(self, occasion: str, samples: dict[str, list[float]], names: dict[str, str]) -> None:
-        first = json.loads(self._store.compare_set(occasion, "", json.dumps(samples)))
+    def _post(self, store: Store, samples: dict[str, list[float]], names: dict[str, str]) -> None:
+        first = json.loads(store.compare_set("samples", "", json.dumps(samples)))
         differing = [label for label in samples if label in first and _are_apart(samples[label], first[label])]
         if differing:
-            self._store.compare_set(f"{occasion}/difference", "", names[differing[0]])
-        if self._store.add(f"{occasion}/ranks", 1) == self._size:
-            self._store.delete_key(occasion)
+            store.compare_set("difference", "", names[differing[0]])
+        if store.add("ranks", 1) == self._size:
+            store.delete_key("samples")
 
-    def _await_difference(self, occasion: str) -> str | None:
+    def _await_difference(self, store: Store) -> str | None:
         deadline = time.monotonic() + self._patience
         while True:
-            have_all_come = self._store.add(f"{occasion}/ranks", 0) >= self._size
-            if self._store.check([f"{occasion}/difference"]):
-                return str(self._store.get(f"{occasion}/difference").decode())
+            have_all_come = store.add("ranks", 0) >= self._size
+            if store.check(["difference"]):
+                return store.get("difference").decode()
             if have_all_come or time.monotonic() >= deadline:
                 self._patience = _PATIENCE if have_all_come else 0.0  # a rank that trains alone waits only once
                 return None

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.hooks import RemovableHandle
@@ -75,14 +76,15 @@ class ModelCheck(StepCheck):
         self._calls_at_gradient = -1
         self._hooks: list[RemovableHandle | None] = []
         self._params: Leaves = {}
+        self._first_versions: list[int] | None = None
         self.follow_parameters(averaged)
-        self._first_versions: list[int] | None = self._list_versions()
 
     def follow_parameters(self, averaged: Leaves) -> None:
         """Record the parameters that the pipeline averages from now on."""
         ids = set(map(id, averaged.values()))
         if ids != self.averaged:
             self.averaged, self._params = ids, averaged
+            self._first_versions = None if self.count_calls() else self._list_versions()
             self._remove_hooks()
             hook = partial(call_weakly, weakref.WeakMethod(self._note_gradient))
             self._hooks = [on_gradient(param, hook) for param in choose_witnesses(averaged.values(), _WITNESSES)]
@@ -114,7 +116,8 @@ class ModelCheck(StepCheck):
 
     def is_local_step(self) -> bool:
         is_paused = self._handle.is_paused or not all(ddp.require_backward_grad_sync for ddp in self._ddps)
-        return is_paused or not can_watch_loop(self._handle._meter)  # nothing shows the calls of a graph's replays
+        # Nothing shows the calls that a CUDA graph replays.
+        return is_paused or not (dist.is_initialized() and can_watch_loop(self._handle._meter))
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
         is_bypassed = self.expects_calls and self.count_calls() in (history.calls, self._calls_at_gradient)
