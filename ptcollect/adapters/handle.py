@@ -47,6 +47,11 @@ class Handle:
     is_paused = False
     """Whether the loop is inside this handle's ``no_sync()``."""
 
+    @property
+    def has_open_call(self) -> bool:
+        """Whether a backward pass has started a call, which the loop has yet to finish."""
+        return False
+
     def __init__(self, pipeline: Pipeline, options: RunOptions) -> None:
         Options.read(options | {"weight": None}, reads_scale=False)  # callable options may work only during training
         self.pipeline = pipeline

@@ -83,6 +83,16 @@ def test_an_optimizer_in_backward_steps_on_the_mean(rank, n):
     assert_close(model, Reference(n).train(range(3)).models[0], atol=2e-4)
 
 
+@on_ranks(2)
+def test_a_hook_sees_the_local_gradient_inside_no_sync(rank, n):
+    model = shard(build_mesh(n, 1))
+    add_hooks(model)
+    with pc.attach(FP16, model).no_sync():
+        compute_loss(model, 0, rank).backward()
+    grads = [param.grad.to_local() for param in model.parameters()]
+    assert_close(grads, [compute_gradients(n)[rank].clamp(-0.05, 0.05) / 2])
+
+
 def watch_as_adascale(model):
     """Return a list that gets the gradients which a callback sees, if it is queued as that of fairscale's AdaScale."""
     seen, queue = [], torch.autograd.Variable._execution_engine.queue_callback

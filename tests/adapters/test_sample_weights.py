@@ -278,6 +278,17 @@ def test_sync_grads_and_sync_params_raise_if_all_ranks_have_zero_weight(rank, n)
             call(MEAN, model, weight=0)
 
 
+@on_ranks(2, layout=("plain", "ddp"))
+def test_autograd_grad_does_not_call_the_weight_function(rank, n, layout):
+    model, calls = layouts.build(layout), []
+    pc.attach(MEAN, model, weight=lambda: calls.append(None) or 1 + rank)
+    for step in range(3):
+        loss = compute_loss(model, step, rank)
+        torch.autograd.grad(loss, next(model.parameters()), retain_graph=True)
+        loss.backward()
+    assert len(calls) == 3
+
+
 def test_weight_must_be_a_function_returning_a_number_and_needs_a_mean_reducer():
     model = build_model()
     with pytest.raises(TypeError, match=r"expected a function such as lambda: tokens, got 'int8'.*weights="):

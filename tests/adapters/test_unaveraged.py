@@ -1,7 +1,9 @@
 """No optimizer step runs on gradients that were not averaged, and the right programs closest to that still run."""
 
 import copy
+import gc
 import warnings
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -157,15 +159,17 @@ def test_a_trained_parameter_outside_the_model_raises(rank, n, layout, when, on_
     optimizer = build_sgd(model)
     if when == "before":
         optimizer.add_param_group({"params": temperature.parameters()})
-    pc.attach(build_diloco(3) if on_weights and layout != "fsdp" else MEAN, model, optimizer)
+    has_rounds = on_weights and layout != "fsdp"
+    pc.attach(build_diloco(3) if has_rounds else MEAN, model, optimizer)
 
     def step():
         optimizer.zero_grad()
         (compute_loss(model, 0, rank) * temperature(torch.ones(1))).backward()
         optimizer.step()
 
-    if when == "after":  # only a hook, which this step adds, shows that backward reaches it
+    if when == "after":
         optimizer.add_param_group({"params": temperature.parameters()})
+    if when == "after" or has_rounds:  # only a hook, which this step adds, shows that backward reaches it
         step()
     assert_step_is_refused(temperature, step, r"param_groups\[1\]\['params'\]\[0\]\" \(1, 1\).*outside the model")
 
@@ -302,6 +306,90 @@ def test_a_head_that_was_frozen_under_sync_grads_may_then_train_locally(rank, n)
     for each in (model, alone):
         train(each, build_sgd(each[4]), range(2))
     assert_close(model, alone)
+
+
+class PreparedSGD(torch.optim.Optimizer):
+    """Calls `prepare` and then its closure twice, as the optimizers of Horovod and of SAM do."""
+
+    def __init__(self, params, prepare=None):
+        super().__init__(params, {})
+        self.prepare = prepare
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        if self.prepare is not None:
+            self.prepare()
+        for is_last in (False, True) if closure else ():
+            torch.enable_grad()(closure)(is_last)
+        for param in self.param_groups[0]["params"]:
+            param.sub_(param.grad, alpha=LR)
+
+
+@on_ranks(2, place=("pre_hook", "subclass", "nowhere"))
+def test_wait_may_be_called_within_the_step(rank, n, place):
+    handle = pc.overlap(MEAN, model := build_model())
+    optimizer = PreparedSGD(model.parameters(), handle.wait if place == "subclass" else None)
+    if place == "pre_hook":
+        optimizer.register_step_pre_hook(lambda *_: handle.wait())
+    if place == "nowhere":
+        with pytest.raises(pc.TreeMismatchError, match=r"lacks its wait\(\)"):
+            train(model, optimizer, range(1))
+        handle.wait()
+    else:
+        with forbid_comparisons():
+            train(model, optimizer, range(3))
+        assert_close(model, Reference(n).train(range(3)).models[rank])
+
+
+@on_ranks(2)
+def test_a_custom_optimizer_may_run_a_local_pass_in_its_closure(rank, n):
+    pc.attach(MEAN, ddp := DistributedDataParallel(build_model()))
+
+    def run_backward(is_last):
+        ddp.zero_grad()
+        with nullcontext() if is_last else ddp.no_sync():
+            compute_loss(ddp, 0, rank).backward()
+
+    PreparedSGD(ddp.parameters()).step(run_backward)
+    assert_close(ddp, Reference(n).train([0]).models[rank])
+
+
+@on_ranks(2)
+def test_the_step_of_a_custom_optimizer_still_compiles_to_one_graph(rank, n):
+    warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler's imports
+    pc.attach(MEAN, model := build_model(), optimizer := PreparedSGD(model.parameters()))
+    compute_loss(model, 0, rank).backward()
+    torch.compile(lambda: optimizer.step(), backend="eager", fullgraph=True)()  # noqa: PLW0108
+    assert_close(model, Reference(n).train([0]).models[rank])
+
+
+@on_ranks(2, cause=("ddp_is_gone", "wrapper"))
+def test_a_hook_that_ddp_need_not_call_allows_local_steps(rank, n, cause):
+    def skip_hook(state, bucket):
+        future = torch.futures.Future()
+        future.set_result(bucket.buffer())
+        return future
+
+    called = DistributedDataParallel(model := build_model())
+    hook = pc.as_ddp_hook(MEAN, called)
+    called.register_comm_hook(None, skip_hook if cause == "wrapper" else hook)
+    if cause == "ddp_is_gone":
+        called = model
+        gc.collect()
+    take_step(called, build_sgd(model), 0, rank)
+    take_step(alone := build_model().double(), build_sgd(alone), 0, rank)
+    assert_close(model, alone)
+
+
+@on_ranks(2)
+def test_sync_params_may_run_the_rounds_of_a_head_outside_the_model(rank, n):
+    model, pipeline = build_model(), build_diloco(2, outer_lr=1.0)
+    pc.attach(pipeline, model[:-1], optimizer := build_sgd(model))
+    state = pipeline.init(model[-1])
+    for step in range(4):
+        take_step(model, optimizer, step, rank)
+        state = pc.sync_params(pipeline, model[-1], state)
+    assert_close(model, Reference(n, 2).train(range(4)).models[rank])
 
 
 @on_ranks(4)

@@ -74,6 +74,8 @@ class Claim:
 
 
 _claims: WeakSet[Claim] = WeakSet()
+ids_with_rounds: set[int] = set()
+"""The parameters on which `sync_params` has run a parameter pipeline. Weak references would break ``swap_tensors``."""
 
 
 @dataclass(frozen=True, eq=False)

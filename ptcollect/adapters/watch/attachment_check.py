@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from ptcollect.adapters.model.conflicts import MARK_RANK_LOCAL
-from ptcollect.adapters.model.layout import Claim, ModelLayout
+from ptcollect.adapters.model.layout import Claim, ModelLayout, ids_with_rounds
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.adapters.model.replicas import find_groups_within_replica
 from ptcollect.adapters.watch.comparison import Comparison
@@ -53,12 +53,16 @@ class AttachmentCheck(ModelCheck):
         super().__init__(claim.owner, handle, model, {} if has_rounds else averaged, claim.ranks, within)
         if has_rounds:
             self.averaged = set(map(id, averaged.values()))
-            self.expects_calls, self._comparisons_of_added = False, self._within
+            self._comparisons_of_added = self._within
+        self._has_rounds = has_rounds
         self._optimizers = weakref.WeakSet(optimizers)
         self._outside_hooks: dict[int, RemovableHandle | None] = {}
         self._reached: set[int] = set()
-        for optimizer in optimizers:
+        for optimizer in () if has_rounds else optimizers:  # after a first local step, sync_params may have taken them
             self._watch_outside(optimizer)
+
+    def expects_calls(self) -> bool:
+        return not self._has_rounds
 
     def stop(self) -> None:
         super().stop()
@@ -152,6 +156,6 @@ def _name_parameters(optimizer: Any) -> Leaves:
 
 
 def _is_covered(param: Tensor) -> bool:
-    """Return whether `param` is marked as local, or an attachment or a wrapper synchronizes it."""
+    """Return whether `param` is marked as local, or an adapter or a wrapper synchronizes it."""
     layout = ModelLayout({"": param})
-    return is_ignored_by_ddp(param) or bool(layout.claims or layout.wrappers)
+    return is_ignored_by_ddp(param) or id(param) in ids_with_rounds or bool(layout.claims or layout.wrappers)

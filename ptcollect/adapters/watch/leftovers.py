@@ -13,6 +13,7 @@ from ptcollect.adapters.parameters.optimizer_state import iterate_state
 from ptcollect.adapters.watch.comparison import Comparison
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.errors import TreeMismatchError
+from ptcollect.foundation.torch_internals.models import is_ignored_by_ddp
 from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer
 
 _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionary()
@@ -75,5 +76,6 @@ class _Leftover(StepListener):
     def _differs(self, optimizer: Any) -> bool:
         """Return whether the state still differs between ranks. The loop may have averaged it in place."""
         state = iterate_state(get_local_optimizer(optimizer))
-        entries = {f"{index} {key}": value for index, (_, key, value) in enumerate(state) if id(value) in self._entries}
+        shared = [(key, value) for param, key, value in state if not is_ignored_by_ddp(param)]
+        entries = {f"{index} {key}": value for index, (key, value) in enumerate(shared) if id(value) in self._entries}
         return self._comparison.find_difference("step", entries) is not None

@@ -25,6 +25,7 @@ from ptcollect.foundation.leaves.gradients import on_gradient, with_gradients
 from ptcollect.foundation.leaves.modules import drop_frozen, parameters_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import tensor_version
+from ptcollect.foundation.torch_internals.models import ddp_hooks
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.interpreters.step.meter import can_watch_loop
 from ptcollect.interpreters.step.step_probe import StepProbe
@@ -66,8 +67,6 @@ class ModelCheck(StepCheck):
         within: Iterable[frozenset[int]] = (),
     ) -> None:
         super().__init__(owner)
-        self.expects_calls = True
-        """Whether a call must follow the last backward pass of every step."""
         self._handle = weakref.proxy(handle)
         self._get_model: Callable[[], nn.Module | None] = (lambda: None) if model is None else weakref.ref(model)
         self._ddps = weakref.WeakSet(find_ddps(averaged.values()))
@@ -114,13 +113,21 @@ class ModelCheck(StepCheck):
         calls: int = self._handle.steps
         return calls
 
+    def expects_calls(self) -> bool:
+        """Return whether a call must follow the last backward pass of every step."""
+        return True
+
+    def has_open_call(self) -> bool:
+        has_call: bool = self._handle.has_open_call
+        return has_call
+
     def is_local_step(self) -> bool:
         is_paused = self._handle.is_paused or not all(ddp.require_backward_grad_sync for ddp in self._ddps)
         # Nothing shows the calls that a CUDA graph replays.
         return is_paused or not (dist.is_initialized() and can_watch_loop(self._handle._meter))
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
-        is_bypassed = self.expects_calls and self.count_calls() in (history.calls, self._calls_at_gradient)
+        is_bypassed = self.count_calls() in (history.calls, self._calls_at_gradient) and self.expects_calls()
         averaged = set() if is_bypassed else self.averaged
         if averaged.issuperset(map(id, params)):  # several times faster than the selection
             return []
@@ -170,6 +177,13 @@ class ModelCheck(StepCheck):
             return params
         routes = find_routes(self._handle.pipeline, params, group).values()
         return {name: param for name, param in params.items() if all(name in sent for sent in routes)}
+
+
+class HookCheck(ModelCheck):
+    """The check of `as_ddp_hook`. The hook may outlive its DDP module, and a wrapper may decide not to call it."""
+
+    def expects_calls(self) -> bool:
+        return any(self._handle in ddp_hooks(ddp) for ddp in self._ddps)
 
 
 @eager

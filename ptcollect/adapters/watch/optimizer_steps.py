@@ -30,6 +30,8 @@ from ptcollect.interpreters.step.meter import can_watch_loop
 
 _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 _UNWATCHED_CLOSURES = (torch.nn.Module, Container, Iterable, Sized, AbstractContextManager)  # a proxy would differ
+_WITH_GRAPH_BREAKS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop, torch.optim.Adagrad)
+"""Their steps never compile to one graph, so all listeners can see them."""
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
@@ -56,7 +58,7 @@ class StepListener:
     Listeners are referenced weakly, so the owner must keep them alive.
 
     Args:
-        sees_compiled_steps: whether it is also notified of compiled steps, which costs graph breaks.
+        sees_compiled_steps: whether it is also notified of all compiled steps, which costs graph breaks.
         sees_skipped_steps: whether it is also notified of the steps that a GradScaler skips.
     """
 
@@ -221,8 +223,9 @@ def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any
     return result
 
 
-def _call_if_needed(hook: Callable[..., Any], *arguments: Any) -> Any:
-    return hook(*arguments) if _compiled_steps.are_watched or not torch.compiler.is_compiling() else None
+def _call_if_needed(hook: Callable[..., Any], optimizer: Any, *arguments: Any) -> Any:
+    may_break_graph = _compiled_steps.are_watched or type(optimizer) in _WITH_GRAPH_BREAKS
+    return hook(optimizer, *arguments) if may_break_graph or not torch.compiler.is_compiling() else None
 
 
 def _install_hooks() -> None:

@@ -19,6 +19,7 @@ from ptcollect.adapters.watch.optimizer_steps import StepListener, list_paramete
 from ptcollect.adapters.watch.samples import sample_values
 from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.optimizers import has_step_pre_hooks
 from ptcollect.interpreters.step.meter import can_watch_loop, process_meter
 from ptcollect.interpreters.step.step_probe import Backoff, StepProbe, Updates
 
@@ -53,11 +54,11 @@ class StepCheck(StepListener):
     """
 
     def __init__(self, owner: str) -> None:
-        super().__init__(sees_compiled_steps=True)
+        super().__init__()
         self.owner = owner
         self.averaged: set[int] = set()
         """The ids of the parameters that the pipeline's calls average."""
-        self.has_seen_step = False
+        self.has_seen_step = self._is_deferred = False
         self._histories: weakref.WeakKeyDictionary[Any, History] = weakref.WeakKeyDictionary()
         self._occasion = 0, 0  # the pipeline's calls, and the steps since the last one
         self._steps, self._rates = 0, dict[int, list[float]]()
@@ -71,6 +72,10 @@ class StepCheck(StepListener):
 
     def is_local_step(self) -> bool:
         """Return whether the user has declared the present step as local."""
+        return False
+
+    def has_open_call(self) -> bool:
+        """Return whether a call has begun, and waits for the user to finish it."""
         return False
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
@@ -87,7 +92,7 @@ class StepCheck(StepListener):
         return True  # it may hold parameters that have replaced the averaged ones
 
     def watches_closure(self, optimizer: Any) -> bool:
-        return self.is_trained_by(optimizer)
+        return not self._is_deferred and self.is_trained_by(optimizer)
 
     def is_trained_by(self, optimizer: Any) -> bool:
         """Return whether `optimizer` holds a parameter that the pipeline averages."""
@@ -97,10 +102,19 @@ class StepCheck(StepListener):
         return not self.averaged.isdisjoint(map(id, group["params"]))
 
     def before_step(self, optimizer: Any) -> None:
-        if not self.has_closure:
-            self.after_closure(optimizer)
+        self._is_deferred = self._may_average_in_step(optimizer)
+        if not (self._is_deferred or self.has_closure):
+            self._check_gradients(optimizer)
+
+    def _may_average_in_step(self, optimizer: Any) -> bool:
+        """Return whether the gradients may still be averaged, so that only the end of the step can judge them."""
+        is_custom = not type(optimizer).__module__.startswith("torch.optim.")  # SAM uses only its closure's last result
+        return has_step_pre_hooks(optimizer) or (is_custom and (self.has_closure or self.has_open_call()))
 
     def after_closure(self, optimizer: Any) -> None:
+        self._check_gradients(optimizer)
+
+    def _check_gradients(self, optimizer: Any) -> None:
         if self.is_local_step():
             return
         history, calls = self._histories.setdefault(optimizer, History()), self.count_calls()
@@ -114,7 +128,7 @@ class StepCheck(StepListener):
                 history.occasions = 0  # a loop that catches the error gets it again
                 raise TreeMismatchError(
                     f"{self.owner}: the gradient of {name!r} {tuple(suspects[name].param.shape)} differs between "
-                    f"ranks, so optimizer.step() would make their models differ. {suspects[name].cause}"
+                    f"ranks, so optimizer.step() makes their models differ. {suspects[name].cause}"
                 )
         history.calls = calls
 
@@ -131,6 +145,8 @@ class StepCheck(StepListener):
         return suspects
 
     def after_step(self, optimizer: Any) -> None:
+        if self._is_deferred:
+            self._check_gradients(optimizer)
         groups = list(filter(self._has_averaged, optimizer.param_groups))
         self.has_seen_step |= bool(groups)
         if groups and not self.is_local_step():

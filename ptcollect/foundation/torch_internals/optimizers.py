@@ -36,6 +36,11 @@ def runs_step_hooks(optimizer: Any) -> bool:
     return getattr(getattr(type(optimizer), "step", None), "hooked", False)
 
 
+def has_step_pre_hooks(optimizer: Any) -> bool:
+    """Return whether `optimizer` has hooks of its own that run before its step, and after the global ones."""
+    return bool(getattr(optimizer, "_optimizer_step_pre_hooks", None))
+
+
 def is_zero(optimizer: Any) -> bool:
     """Return whether `optimizer` is a ZeroRedundancyOptimizer, without the slow import of that class."""
     return isinstance(optimizer, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ()))
