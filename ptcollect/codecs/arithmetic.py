@@ -61,6 +61,15 @@ def record_residual(lost: Tensor, into: Tensor, keep: float, alpha: float) -> No
         into.add_(lost)
 
 
+def split_residual(x: Tensor, residual: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the part of `residual` to add to `x`, and the part that waits because `x` is exactly 0 there.
+
+    Elsewhere they hold -0.0, whose addition changes no bit, so that a kernel may skip it.
+    """
+    is_zero = x == 0
+    return residual.masked_fill(is_zero, -0.0), residual.masked_fill(~is_zero, -0.0)
+
+
 def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
     """Compute ``into *= keep``, then ``into[positions] += alpha * values``.
 

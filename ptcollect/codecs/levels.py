@@ -121,6 +121,7 @@ class Int2(BlockCodec):
 class _Fp4(BlockCodec):
     name = "fp4"
     bits = 4
+    _keeps_zeros = True
     form: str = "e2m1"
     block: int = 128
 

@@ -1,4 +1,4 @@
-"""`sqrt4`: 4-bit codes whose levels grow quadratically, for links on which `sqrt8` is still too slow."""
+"""`sqrt4`: dithered 4-bit codes that stand for signed powers, for links on which `sqrt8` is still too slow."""
 
 from __future__ import annotations
 
@@ -8,33 +8,34 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.dither import Blocks, Dithered, round_to_codes, select_by_mode, to_float
+from ptcollect.kernels.dither_format import (
+    INFINITE,
+    MEAN_4,
+    MEAN_SHIFT,
+    MIN_PHASE,
+    OPPOSITE_FACTOR,
+    OUTLIER,
+    OUTLIER_GAP,
+    OUTLIER_SPAN,
+    OUTLIER_UNITS,
+    POWER_2,
+    SQRT4,
+)
 from ptcollect.kernels.hop import Format, Kind
-
-_MIN_SCALE = 2.0**-120  # a block with a smaller scale becomes zeros
 
 
 def sqrt4(block: int = 32) -> Codec:
-    r"""4.5 bits per element: a level of 0, 1, 6, 15, 28, 45, 66, 91 or 120, times one bfloat16 scale per block.
+    """4.5 bits per element, rounded without bias as by `sqrt8`, with codes from -8 to 7 and 2 bytes per block.
 
-    .. math::
-        C(x)_i = \text{sign}(x_i) \, s \, c_i (2 c_i - 1), \qquad
-        c_i = \Big\lfloor \sqrt{\frac{|x_i|}{2 s}} + \frac{3}{4} \Big\rfloor, \qquad
-        s = \max\Big(\frac{a}{120}, \frac{b}{91}\Big)
-
-    where a is the largest magnitude in the block, and b is the largest among the elements of the opposite sign. Four
-    bits can hold the level 120 for only one sign, which is stored as the sign of the scale.
-
-    Zeros stay zero, and otherwise only elements below s/8 become zero: about a/960, compared with a/14 for `int4`.
-    That matters to optimizers such as AdamW, which give small gradients as large a step as large ones.
+    A block takes the power 4 if a nonzero element is below 1/4096 of the largest, or if their geometric mean is below
+    about 1/23 of it. It takes the power 8 if an element is below 1/65536. In such blocks, the largest element has its
+    own code. Zeros stay zero. A block with only one nonzero magnitude, such as a scalar's, is rounded to the nearest
+    level, which is within 2.4 %.
 
     The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
     ``"sqrt8"``, so use it only where the link still limits the step.
-
-    The rounding is deterministic, so a large gradient that cancels only in the mean gets the same error in every step.
-    If the ranks hold different classes of data, this bias can raise the final loss. Then use ``"sqrt8"``, or
-    ``chain(error_feedback(), bucketize(), compress("sqrt4"), average())``.
 
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 2 ceil(numel / block) bytes. The fused kernels need
@@ -46,44 +47,54 @@ def sqrt4(block: int = 32) -> Codec:
     Raises:
         ValueError: `block` is not positive.
 
-    Source: companding, as in Smith 1957, Instantaneous companding of quantized signals; the signed scale is that of
-    ggml's format Q4_0.
+    Source: as for `sqrt8`; the signed scale is that of ggml's format Q4_0.
 
     >>> import torch, ptcollect as pc
     >>> codec = pc.codecs.sqrt4()
-    >>> packet = codec.encode(
-    ...     torch.tensor([120.0, -26.0, 7.0, 0.4]), pc.codecs.Key(0, "w", 0, 0)
-    ... )
-    >>> codec.decode(packet, 4, torch.float32).tolist(), codec.wire_bytes(32)
-    ([120.0, -28.0, 6.0, 1.0], 18)
+    >>> x = torch.tensor([1000.0, -2.6, 0.1])
+    >>> packet = codec.encode(x, pc.codecs.Key(0, "w", 0, 0))
+    >>> [f"{value:.3g}" for value in codec.decode(packet, 3, torch.float32)]
+    ['1.02e+03', '-2.07', '0.117']
+    >>> codec.wire_bytes(32)
+    18
     """
     return _Sqrt4(block)
 
 
 @dataclass(frozen=True, repr=False)
-class _Sqrt4(BlockCodec):
+class _Sqrt4(Dithered):
+    """Codes range from -8 to 7, so the top has the sign that makes the largest element's code negative.
+
+    Above the power 2, the highest levels are too far apart for that element, and code -8 stands for the top itself.
+    """
+
     name = "sqrt4"
     bits = 4
-    levels = 120
-    needs_feedback = False
-    _sums_blocks = False
+    _layout = SQRT4
+    _units = SQRT4.units_2, SQRT4.units_4, SQRT4.units_8, OUTLIER_UNITS
     block: int = 32
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        positive, negative = rows.amax(1), rows.amin(1).neg_()
-        largest, opposite = torch.maximum(positive, negative), torch.minimum(positive, negative)
-        size = self.rounded(torch.maximum(largest * (1 / 120), opposite * (1 / 91)))
-        is_tiny = size < _MIN_SCALE
-        scale = torch.where(positive > negative, -size, size)  # codes range from -8 to 7
-        eighths = rows / (scale * 0.125).masked_fill_(is_tiny, torch.inf).unsqueeze(1)
-        # Code c begins at (4c - 3)**2 eighths. An integer plus 0.5 is never close to that, so all devices give the
-        # same codes, although torch's square root is not correctly rounded on all of them.
-        roots = eighths.abs().floor_().add_(0.5).sqrt_()
-        codes = roots.add_(3).mul_(0.25).floor_().copysign_(eighths)
-        return scale.masked_fill_(is_tiny, 0), codes.clamp_(-8, 7)
+        sizes = rows.abs()
+        blocks = Blocks.measure(sizes)
+        largest = to_float(blocks.largest)
+        positive, negative = rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_()
+        opposite = torch.minimum(positive, negative).clamp_(min=0).abs_()
+        modes = _choose_modes(blocks, sizes, opposite)
+        tops = _choose_tops(blocks, modes, opposite)
+        inverse_units = select_by_mode(modes, self._units) / to_float(tops)
+        phases = blocks.choose_phases(fitted=_fit_phases(largest * inverse_units))
 
-    def numbers(self, codes: Tensor) -> Tensor:
-        return codes.mul_(codes.abs().mul_(2).sub_(1))
+        is_flipped = positive > negative
+        signed = rows * (1 - 2 * is_flipped.float())
+        codes = round_to_codes(sizes.mul_(inverse_units), modes, phases).copysign_(signed).clamp_(max=7)
+        codes.masked_fill_(signed == largest.neg().masked_fill_(modes == POWER_2, torch.nan), -8)
+        headers = self._build_headers(blocks, tops | is_flipped.int() << 31, modes, phases)
+        return (headers >> 16).short().view(torch.bfloat16), codes.masked_fill_(blocks.lack_codes(), 0)
+
+    def _widen(self, levels: Tensor, codes: Tensor, modes: Tensor, offsets: Tensor) -> Tensor:
+        tops = select_by_mode(modes, self._units)
+        return torch.where(codes == -8, -tops, super()._widen(levels, codes, modes, offsets))
 
     def _pack_codes(self, codes: Tensor) -> Tensor:
         # Adjacent codes share a byte, so that the Triton kernel needs no second launch to pack them.
@@ -99,3 +110,30 @@ class _Sqrt4(BlockCodec):
     def fused_format(self) -> Format | None:
         has_kernel = self.block % 2 == 0 and not self._changes_format_of(_Sqrt4)
         return Format(Kind.SQRT4, self._group, self.block) if has_kernel else None
+
+
+def _choose_modes(blocks: Blocks, sizes: Tensor, opposite: Tensor) -> Tensor:
+    """Return the mode of each block. `opposite` is the largest magnitude whose sign is not the largest element's."""
+    nonzero = sizes.view(torch.int32).clamp(max=1)
+    excess = (blocks.distances >> MEAN_SHIFT).sub_(nonzero, alpha=MEAN_4 >> MEAN_SHIFT).sum(1, keepdim=True)
+    is_wide = (blocks.span > SQRT4.span_4) | (excess > 0)
+    modes = is_wide.int() + (blocks.span > SQRT4.span_8)
+    gap = (blocks.distances - 1).bitwise_and_(0x7FFFFFFF).amin(1, keepdim=True)  # a distance of 0 comes last
+    is_alone = (gap >= OUTLIER_GAP) & (opposite != to_float(blocks.largest))
+    return blocks.limit_modes(modes.masked_fill_(is_wide & is_alone & (blocks.span <= OUTLIER_SPAN), OUTLIER))
+
+
+def _choose_tops(blocks: Blocks, modes: Tensor, opposite: Tensor) -> Tensor:
+    """Return the bits of each block's top, without its sign."""
+    step = 1 << SQRT4.top_shift
+    needed = torch.maximum(blocks.largest, (opposite * OPPOSITE_FACTOR).view(torch.int32))
+    rounded_up = needed.clamp_(max=INFINITE - step) + (step - 1)
+    # Where the top stands for the largest element, nearest rounding would bias that element by up to 11 %.
+    noise = (blocks.hash & 0xFFFF).int() << (SQRT4.top_shift - 16)  # the phase has other bits of the hash
+    return torch.where(modes == POWER_2, rounded_up, blocks.largest + noise) & -step
+
+
+def _fit_phases(sizes: Tensor) -> Tensor:
+    """Return the phases at which `sizes`, of 30 to 72 units, are levels c (c - 1 + 2 f) of the power 2."""
+    codes = 6 + (sizes > 6 * 7).float() + (sizes > 7 * 8).float()
+    return ((sizes / codes - codes + 1) * 0.5).clamp_(MIN_PHASE, 1 - MIN_PHASE)

@@ -1,4 +1,4 @@
-"""`sqrt8`: 8-bit codes that stand for signed squares, so that small values survive beside an outlier."""
+"""`sqrt8`: dithered 8-bit codes that stand for signed powers, so that small values survive beside an outlier."""
 
 from __future__ import annotations
 
@@ -9,19 +9,24 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.codec import Codec
-from ptcollect.codecs.uniform import _Scaled
+from ptcollect.codecs.dither import Blocks, Dithered, round_to_codes, select_by_mode, to_float
+from ptcollect.kernels.dither_format import INFINITE, SQRT8
 from ptcollect.kernels.hop import Format, Kind
 
 
 def sqrt8(block: int = 256) -> Codec:
-    r"""8 bits per element: the signed squares of 0 to 127, times one float32 scale per block.
+    r"""8 bits per element, rounded without bias to levels that are closer together near zero, and 4 bytes per block.
 
     .. math::
-        C(x)_i = \text{sign}(x_i) \, s \, \Big(\frac{c_i}{127}\Big)^2, \qquad s = \max_{j \in \text{block}} |x_j|
+        C(x)_i = \text{sign}(x_i) \, u \sum_{k=0}^{c_i - 1} p \, (k + f)^{p-1}, \qquad
+        c_i = \big\lceil (|x_i| / u)^{1/p} - f \big\rceil, \qquad u = \max_{j \in \text{block}} |x_j| \, / \, 127^p
 
-    where the integer :math:`c_i` gives the value nearest to :math:`x_i`. The error is at most about
-    :math:`\sqrt{s |x_i|} / 127`. Elements below s/32258 become zero, compared with s/254 for `int8`. That matters to
-    optimizers such as AdamW, which give small gradients as large a step as large ones.
+    The power p is 2, or 4 if a nonzero element of the block is below :math:`2^{-14}` of the largest, or 8 if one is
+    below :math:`2^{-30}`. So small elements survive beside an outlier, which matters to optimizers such as AdamW. The
+    phase f in (0, 1) is a hash of the block, and the mean of C(x) over f is x. Zeros stay zero. With p = 2, the error
+    is at most about :math:`\sqrt{u |x_i|} + u`.
+
+    Equal inputs give equal results, but inputs that differ in one bit get independent errors in that block.
 
     The short name ``"sqrt8"`` has no `error_feedback`, and therefore no state.
 
@@ -34,38 +39,40 @@ def sqrt8(block: int = 256) -> Codec:
     Raises:
         ValueError: `block` is not positive.
 
-    Source: companding, as in Smith 1957, Instantaneous companding of quantized signals; the blocks are those of
-    Dettmers et al. 2022, 8-bit optimizers via block-wise quantization.
+    Source: companding, as in Smith 1957, Instantaneous companding of quantized signals; subtractive dither, as in
+    Roberts 1962, Picture coding using pseudo-random noise; the blocks are those of Dettmers et al. 2022, 8-bit
+    optimizers via block-wise quantization.
 
     >>> import torch, ptcollect as pc
     >>> codec = pc.codecs.sqrt8()
-    >>> packet = codec.encode(
-    ...     torch.tensor([16129.0, -26.0, 1.2]), pc.codecs.Key(0, "w", 0, 0)
-    ... )
-    >>> codec.decode(packet, 3, torch.float32).tolist(), codec.wire_bytes(3)
-    ([16129.0, -25.0, 1.0], 7)
+    >>> x = torch.tensor([1000.0, -2.6, 0.001])
+    >>> packet = codec.encode(x, pc.codecs.Key(0, "w", 0, 0))
+    >>> [f"{value:.3g}" for value in codec.decode(packet, 3, torch.float32)]
+    ['1e+03', '-2.74', '0.00101']
+    >>> codec.wire_bytes(256)
+    260
     """
     return _Sqrt8(block)
 
 
 @dataclass(frozen=True, repr=False)
-class _Sqrt8(_Scaled):
+class _Sqrt8(Dithered):
     name = "sqrt8"
     bits = 8
-    levels = 127**2
-    needs_feedback = False
+    scale_dtype = torch.float32
+    _layout = SQRT8
+    _units = SQRT8.units_2, SQRT8.units_4, SQRT8.units_8
     block: int = 256
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        scale, squares = self.normalize_blocks(rows)
-        # The root of an integer up to 127**2 is at least 0.0009 from any tie. So rounding first gives the same codes
-        # on every device, although torch's square root is not correctly rounded on all of them.
-        roots = squares.abs_().round_().sqrt_()
-        return scale, roots.round_().copysign_(rows)
-
-    def numbers(self, codes: Tensor) -> Tensor:
-        wide = codes.to(torch.int16)
-        return wide.mul_(wide.abs())
+        sizes, step = rows.abs(), 1 << SQRT8.top_shift
+        blocks = Blocks.measure(sizes)
+        modes = blocks.limit_modes((blocks.span > SQRT8.span_4).int() + (blocks.span > SQRT8.span_8))
+        tops = (blocks.largest.clamp(max=INFINITE - step) + (step - 1)) & -step
+        phases = blocks.choose_phases(fitted=0.5)  # the level of code 127 is then the top
+        codes = round_to_codes(sizes.mul_(select_by_mode(modes, self._units) / to_float(tops)), modes, phases)
+        codes.copysign_(rows).masked_fill_(blocks.lack_codes(), 0)
+        return to_float(self._build_headers(blocks, tops, modes, phases)), codes
 
     @functools.cached_property
     def fused_format(self) -> Format | None:

@@ -186,14 +186,16 @@ def slice_hop(hop: Hop, window: slice) -> Hop:
 
 
 def _draw_samples(numel: int) -> Tensor:
-    """Return test vectors that contain runs of ordinary, subnormal, huge, zero, tied and non-finite values."""
+    """Return test vectors that contain runs of ordinary, subnormal, huge, zero, tied, non-finite and spread values."""
     samples = torch.randn(5, numel, generator=torch.Generator("cpu").manual_seed(0), dtype=torch.float32, device="cpu")
-    _, tiny, huge, zeros, ties, infinite, nan, *_ = samples.split_with_sizes([numel // 8] * 8 + [numel % 8], 1)
+    _, tiny, huge, zeros, ties, infinite, nan, spread, _ = samples.split_with_sizes([numel // 8] * 8 + [numel % 8], 1)
     tiny.mul_(1e-39)
     huge.mul_(1e37)
     zeros.zero_()
     ties.mul_(254).round_().div_(2).clamp_(-127, 127)
     infinite[:, 0], nan[:, 0] = torch.inf, torch.nan
+    spread[:, ::24].mul_(2 ** torch.linspace(4, 40, spread[:, ::24].shape[1], dtype=torch.float32, device="cpu"))
+    samples[0, ::7] = 0  # where a residual waits
     return samples
 
 
@@ -207,5 +209,6 @@ def _build_hop(variant: gpu.Variant, samples: Tensor, device: torch.device) -> H
     hop.divisor = 0.75 if variant.divides else 1.0
     hop.carried, hop.carried_scale = scatter(1) if variant.carried else None, 2.0
     hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual
+    hop._waits = variant.waits
     hop.out = scatter(3, variant.out) if variant.out else None
     return hop

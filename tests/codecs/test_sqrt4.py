@@ -1,4 +1,4 @@
-"""Tests that sqrt4 has the documented quantization levels and payload, and that the "sqrt4" pipeline is stateless."""
+"""Tests that sqrt4 has the documented thresholds and payload, and that the "sqrt4" pipeline is stateless."""
 
 import pytest
 import torch
@@ -8,43 +8,33 @@ from tests.codecs.test_sqrt8 import either_way
 from tests.support.codec_table import KEY, round_trip
 from tests.support.hops import LARGEST, draw_values
 
-LEVELS = torch.tensor([0.0, 1, 6, 15, 28, 45, 66, 91, 120])
-STARTS = torch.tensor([0.0, 3, 10, 21, 36, 55, 78, 105]) + 0.125  # of each level above 0
-
 
 def list_boundaries():
-    """Return test inputs at the rounding boundaries of the sqrt4 codec.
+    """Return one block with the thresholds of sqrt4 and the floats on both sides of each.
 
-    They are the quantization levels, the rounding thresholds, and the float just below each threshold. Together they
-    form one quantization block with a scale of 1.
+    The block is so large that its phase is fitted to its largest element, which makes it 1/2. Its unit is 2**120.
     """
-    sizes = torch.cat([LEVELS, STARTS, STARTS.nextafter(LEVELS[0])])
-    return torch.cat([-sizes, sizes[(sizes > 0) & (sizes <= 91)]])
+    thresholds = (torch.arange(8.0) + 0.5).square()
+    below, above = (thresholds.nextafter(torch.tensor(end)) for end in (0.0, torch.inf))
+    sizes = torch.cat([below, thresholds, above, torch.tensor([64.0])])
+    return torch.cat([-sizes, sizes[sizes < 49]]) * 2.0**120
 
 
 @either_way
-@pytest.mark.parametrize("scale", [1.0, -1.0, 2.0**-119, -(2.0**121)])
-def test_values_round_to_the_expected_quantization_level(mode, scale):
+def test_a_value_on_a_threshold_takes_the_level_below_it(mode):
     x = list_boundaries()
-    expected = LEVELS[(x.abs()[:, None] >= STARTS).sum(1)] * x.sign()
+    codes = ((x.double().abs() / 2.0**120).sqrt() - 0.5).ceil()
     with mode():
-        assert torch.equal(round_trip(pc.codecs.sqrt4(len(x)), x * scale), expected * scale)
+        assert torch.equal(round_trip(pc.codecs.sqrt4(len(x)), x).double(), codes.square() * x.sign() * 2.0**120)
 
 
 @either_way
-def test_payload_holds_signed_scales_followed_by_two_codes_per_byte(mode):
+def test_payload_holds_signed_headers_followed_by_two_codes_per_byte(mode):
     with mode():
-        packet = pc.codecs.sqrt4(2).encode(torch.tensor([-120.0, 6, 240, 30, 0]), KEY)
-    assert packet[:6].view(torch.bfloat16).tolist() == [1, -2, 0]
-    assert packet[6:].tolist() == [0x28, 0xD8, 0]  # the codes -8, 2, -8, -3 and 0
-
-
-@either_way
-@pytest.mark.parametrize("block", [32, 7])
-def test_equal_magnitudes_of_both_signs_are_preserved(mode, block):
-    x = draw_values("normal", 1001, 0).sign()
-    with mode():
-        torch.testing.assert_close(round_trip(pc.codecs.sqrt4(block), x), x, rtol=2**-8, atol=0)
+        packet = pc.codecs.sqrt4(2).encode(torch.tensor([-1.0, 0, 0, 3, 0]), KEY)
+    # The tops 1.0 and -3.0 in bfloat16, with the power 2 and phase 3 of 7; then a block of zeros.
+    assert packet[:6].view(torch.uint16).tolist() == [0x3F80 | 3, 0xC040 | 3, 0]
+    assert packet[6:].tolist() == [0x08, 0x80, 0]  # the codes -8, 0, 0, -8 and 0
 
 
 @either_way
@@ -65,7 +55,9 @@ def test_small_gradients_survive_beside_an_outlier(mode, nodes, backend):
         run = pc.simulate("sqrt4", grads, nodes=nodes, backend=backend)
     mean = torch.stack(grads).double().mean(0)
     assert torch.equal(run.trees[0].sign().double(), mean.sign())
-    assert (run.trees[0] - mean).norm() < 0.08 * mean.norm()
+    errors, is_outlier = run.trees[0] - mean, mean == 100
+    assert errors[is_outlier].abs().max() <= 20  # its levels are 80, 96 and 112, and it is encoded twice
+    assert errors[~is_outlier].norm() < 0.08 * mean.norm()
     assert run.states == [{}] * 4
     assert run.bytes == pc.simulate("int4", grads, nodes=nodes, backend=backend).bytes
 

@@ -1,44 +1,45 @@
-"""Tests that the sqrt8 codec rounds to the nearest signed square, and that the "sqrt8" pipeline is stateless."""
+"""Tests that the sqrt8 codec has the documented thresholds, and that the "sqrt8" pipeline is stateless."""
 
 import contextlib
+from unittest import mock
 
 import pytest
 import torch
 
 import ptcollect as pc
-from tests.support.codec_table import round_trip
+from tests.support.codec_table import KEY
 from tests.support.hops import draw_values, kernels_off
 
-LEVELS = torch.tensor([code * abs(code) for code in range(-127, 128)], dtype=torch.float64)
 either_way = pytest.mark.parametrize("mode", [contextlib.nullcontext, kernels_off], ids=["fused", "eager"])
 
 
 def list_boundaries():
-    """Return test inputs at the rounding boundaries of the sqrt8 codec.
+    """Return one block with the thresholds of sqrt8 and the floats on both sides of each.
 
-    They are the quantization levels, the midpoints between levels, and the floats on both sides of each midpoint.
-    Together they form one quantization block with a scale of 1.
+    The block is so large that its phase is 1/2. Its unit is 2**113.
     """
-    levels = LEVELS.float()
-    midpoints = (levels[1:] + levels[:-1]) / 2
-    return torch.cat([levels, midpoints, midpoints.nextafter(levels[0]), midpoints.nextafter(levels[-1])])
+    thresholds = (torch.arange(127.0) + 0.5).square()
+    below, above = (thresholds.nextafter(torch.tensor(end)) for end in (0.0, torch.inf))
+    sizes = torch.cat([below, thresholds, above, torch.tensor([127.0**2])])
+    return torch.cat([sizes, -sizes]) * 2.0**113
 
 
 @either_way
-@pytest.mark.parametrize("scale", [1.0, 2.0**-110, 2.0**113])
-def test_each_value_becomes_the_nearest_level_and_ties_go_toward_zero(mode, scale):
+def test_a_value_on_a_threshold_takes_the_code_below_it(mode):
     x = list_boundaries()
-    by_magnitude = LEVELS[LEVELS.abs().argsort()]
-    expected = by_magnitude[(x.double()[:, None] - by_magnitude).abs().argmin(1)]
+    roots = (x.double().abs() / 2.0**113).sqrt()
     with mode():
-        assert torch.equal(round_trip(pc.codecs.sqrt8(len(x)), x * scale).double(), expected * scale)
+        packet = pc.codecs.sqrt8(len(x)).encode(x, KEY)
+    assert torch.equal(packet[4:].view(torch.int8).double(), (roots - 0.5).ceil() * x.sign())
 
 
-def test_a_square_root_accurate_to_18_bits_gives_the_same_codes_as_an_exact_one():
-    roots = torch.arange(127**2 + 1, dtype=torch.float64).sqrt()
-    codes = pc.codecs.sqrt8().quantised(roots.square().float()[None])[1][0]
-    for error in (-(2.0**-18), 2.0**-18):
-        assert torch.equal((roots * (1 + error)).round(), codes.double())
+@pytest.mark.parametrize("error", [-0.45, 0.45])
+def test_an_inexact_root_gives_the_same_codes(error):
+    x = list_boundaries()
+    with kernels_off():
+        exact = pc.codecs.sqrt8(len(x)).encode(x, KEY)
+        with mock.patch("torch.sqrt", lambda sizes: sizes.sqrt() + error):
+            assert torch.equal(pc.codecs.sqrt8(len(x)).encode(x, KEY), exact)
 
 
 @either_way

@@ -14,7 +14,7 @@ from ptcollect.codecs import Codec, Hop, Key, Row
 KEY = Key(0, "w", 0, 0)
 GUARD = 24576.0  # surrounds every tensor, to catch writes out of bounds
 LARGEST = torch.finfo(torch.float32).max
-KINDS = ("normal", "ties", "subnormal", "huge", "zeros", "sparse", "any bits", "nonfinite")
+KINDS = ("normal", "ties", "subnormal", "huge", "zeros", "sparse", "any bits", "nonfinite", "wide", "outliers", "signs")
 
 
 def seeded(examples):
@@ -44,6 +44,9 @@ def draw_values(kind, numel, seed):
         "huge": lambda: torch.where(torch.arange(numel) < numel / 2, (x * LARGEST).clamp(-LARGEST, LARGEST), x * 1e-38),
         "zeros": lambda: x * 0,
         "sparse": lambda: x * (whole % 50 == 0),
+        "wide": lambda: x * 2.0 ** -(whole % (4 + 5 * (seed % 8))),  # each power of sqrt8 and sqrt4
+        "outliers": lambda: x * torch.where(whole % 40 == 0, 2.0 ** (4 + 3 * (seed % 8)), 1.0),
+        "signs": lambda: x[:1] * (whole % (2 + seed % 2) - 1),
         "any bits": lambda: whole.view(torch.float32).nan_to_num(),
     }.get(kind, lambda: x)()
 
@@ -66,6 +69,7 @@ class Case:
     divisor: float = 0.75
     unit: float = 3.0
     carried_scale: float = 2.0
+    waits: bool = False
     grain: int = 1  # tensors begin at multiples of it, in memory and in their row
 
     def build(self):
@@ -91,6 +95,7 @@ class Case:
         parked = self.residual == "over x" and self.dtype == torch.float32 and self.carried
         hop.residual = hop.x if parked else scatter(3) if self.residual else None
         hop.adds_residual = self.residual == "added"
+        hop._waits = self.waits and self.carried and bool(self.residual) and self.keep != 0
         hop.out = hop.x if self.out == "over x" and not parked else scatter(4, self.dtype) if self.out else None
         return hop, buffers
 
@@ -114,6 +119,7 @@ def cases(codecs, max_numel=5000):
         st.sampled_from([1.0, 0.75, 0.25]),
         st.sampled_from([1.0, 3.0]),
         st.sampled_from([1.0, 2.0]),
+        st.booleans(),
     )
 
 

@@ -1,0 +1,196 @@
+"""Tests of the rounding that sqrt8 and sqrt4 share: its format against a float64 oracle, and its lack of bias."""
+
+import math
+
+import pytest
+import torch
+
+import ptcollect as pc
+from tests.codecs.test_sqrt8 import either_way
+from tests.support.codec_table import KEY, round_trip
+from tests.support.hops import draw_values, kernels_off
+
+C = pc.codecs
+for_both = pytest.mark.parametrize("codec", [C.sqrt8(), C.sqrt4()], ids=repr)
+POWERS = torch.tensor([2.0, 4, 8, 4], dtype=torch.float64)  # by mode
+UNITS = {"sqrt8": [127**2, 127**4, 127**8], "sqrt4": [64, 7**4 / 1.25, 7**8 / 1.25, 64 * 7**4 / 1.25]}
+
+
+def parse_packet(codec, packet, numel):
+    """Return each element's code, and the mode, the signed unit and the bounds of the phase of its block."""
+    count = -(-numel // codec.block)
+    if codec.name == "sqrt8":
+        headers, codes = packet[: 4 * count].view(torch.int32), packet[4 * count :].view(torch.int8)
+        tops, modes, indices, phases = (headers >> 10 << 10).view(torch.float32), headers >> 8 & 3, headers & 255, 255
+    else:
+        headers, pairs = packet[: 2 * count].view(torch.int16), packet[2 * count :].int()
+        codes = (torch.stack([pairs % 16, pairs // 16], 1).view(-1)[:numel] + 8) % 16 - 8
+        tops, modes, indices, phases = (headers >> 5 << 5).view(torch.bfloat16), headers >> 3 & 3, headers & 7, 7
+    units = tops.double() / torch.tensor(UNITS[codec.name], dtype=torch.float64)[modes.long()]
+    columns = modes.long(), units, indices.double() / phases, (indices.double() + 1) / phases
+    return codes.double(), *(column.repeat_interleave(codec.block)[:numel] for column in columns)
+
+
+def draw_every_mode():
+    kinds = ["normal", "sparse", "wide", "outliers"]
+    return torch.cat([draw_values(kind, 512, seed) for kind in kinds for seed in range(8)])
+
+
+@either_way
+@for_both
+def test_a_code_covers_its_magnitude_and_decodes_to_a_sum_of_slopes(mode, codec):
+    x = draw_every_mode()
+    with mode():
+        packet = codec.encode(x, KEY)
+        decoded = codec.decode(packet, len(x), torch.float32)
+    codes, modes, units, low, high = parse_packet(codec, packet, len(x))
+    assert set(modes.tolist()) == set(range(len(UNITS[codec.name])))
+    powers, sizes = POWERS[modes], codes.abs()
+    is_top = (codes == -8) & (modes > 0) & (codec.name == "sqrt4")
+
+    roots = (x / units).nan_to_num().abs() ** (1 / powers)
+    assert ((sizes - 1 + low - 1e-4 <= roots) & (roots <= sizes + high + 1e-4))[~is_top].all()
+    steps = torch.arange(127.0).unsqueeze(1)
+    slopes = powers * (steps + (low + high) / 2) ** (powers - 1)
+    expected = (slopes * (steps < sizes)).sum(0) * codes.sign() * units
+    tops = units * torch.tensor(UNITS[codec.name], dtype=torch.float64)[modes]
+    expected = torch.where(is_top, -tops, expected)
+    assert ((decoded - expected).abs() <= 1e-5 * (expected.abs() + units.abs())).all()
+    assert ((decoded / x - 1).abs() < 0.25)[is_top].all()
+
+
+@for_both
+@pytest.mark.parametrize(("dtype", "noise"), [(torch.float32, 1e-4), (torch.bfloat16, 3e-3)], ids=str)
+@pytest.mark.parametrize(("kind", "seed"), [("normal", 0), ("wide", 2), ("wide", 7), ("outliers", 3)])
+def test_errors_average_out_over_inputs_that_nearly_repeat(codec, dtype, noise, kind, seed):
+    """The mean of 400 independent errors is 0.05 of one. A rounding that repeats would give nearly 1."""
+    jitter = 1 + noise * draw_values("normal", 400 * 4096, 1).view(400, -1)
+    x = (draw_values(kind, 4096, seed) * jitter).to(dtype).float()
+    errors = round_trip(codec, x.view(-1)).view_as(x).double() - x
+    assert errors.mean(0).norm() < 0.12 * errors.square().mean(0).sum().sqrt()
+
+
+@for_both
+@pytest.mark.parametrize("ratio", [1e2, 1e4, 1e6])
+def test_small_elements_keep_their_mean_beside_an_outlier(codec, ratio):
+    x = 1 + 0.1 * draw_values("normal", 2**17, 0).view(-1, codec.block)
+    x[:, 0] *= ratio
+    decoded = round_trip(codec, x.view(-1)).view_as(x)
+    assert decoded[:, 1:].double().mean() / x[:, 1:].double().mean() == pytest.approx(1, abs=0.05)
+
+
+@either_way
+@for_both
+def test_zeros_stay_zero_and_no_sign_changes(mode, codec):
+    x = draw_every_mode()
+    x[::3] = 0
+    with mode():
+        decoded = round_trip(codec, x)
+    assert not decoded[x == 0].any()
+    assert (decoded.sign() * x.sign() >= 0).all()
+
+
+@either_way
+@for_both
+@pytest.mark.parametrize("scale", [2.0**15, 2.0**16, 2.0**-21, -1.0])
+def test_a_power_of_two_and_the_key_change_no_level(mode, codec, scale):
+    x = draw_every_mode()
+    with mode():
+        assert torch.equal(round_trip(codec, x * scale, C.Key(5, "other", 3, 1)) / scale, round_trip(codec, x))
+
+
+@either_way
+@for_both
+@pytest.mark.parametrize("kind", ["normal", "wide", "outliers"])
+def test_padding_zeros_change_no_level(mode, codec, kind):
+    for seed in range(16):
+        x = draw_values(kind, 3 + seed, seed)
+        with mode():
+            padded = round_trip(codec, torch.nn.functional.pad(x, (0, codec.block - len(x))))
+            assert torch.equal(padded[: len(x)], round_trip(codec, x))
+
+
+@either_way
+@pytest.mark.parametrize(
+    ("codec", "tolerance"),
+    # A step of sqrt8's top, and half the 2 units between two phases of sqrt4's code 7, which begins at 42 units.
+    [(C.sqrt8(), 2**-13 + 2**-22), (C.sqrt4(), 1 / 42)],
+    ids=repr,
+)
+@pytest.mark.parametrize("signs", [[1.0], [-1.0], [1.0, -1.0, 0.0, 1.0]], ids=str)
+def test_a_block_with_one_magnitude_is_nearly_exact(mode, codec, tolerance, signs):
+    pattern = torch.nn.functional.pad(torch.tensor(signs), (0, codec.block - len(signs)))
+    x = (torch.linspace(0.3, 0.7, 500).unsqueeze(1) * pattern).view(-1)
+    with mode():
+        torch.testing.assert_close(round_trip(codec, x), x, rtol=tolerance, atol=0)
+
+
+@pytest.mark.parametrize(("make", "expected"), [(C.sqrt8, 0), (C.sqrt4, 1)])
+def test_the_sums_of_a_huge_block_do_not_overflow(make, expected):
+    """The elements are 11.5 to 12 octaves below the largest. sqrt4 sums 60 for each, which exceeds an int32."""
+    numel = 36_000_000 if make is C.sqrt4 else 2**21
+    x = torch.linspace(1.0, 1.4, numel)
+    x[0], x[1] = 4000, -3000
+    codec = make(numel)
+    packet = codec.encode(x, KEY)
+    with kernels_off():
+        assert torch.equal(codec.encode(x, KEY), packet)
+    assert (packet[1] & 3 if make is C.sqrt8 else packet[0] >> 3 & 3) == expected  # the mode
+
+
+def train(pipeline, weight, compute_gradients, peak_rate, steps=400):
+    """Train `weight` under AdamW, with the gradients of all ranks from `compute_gradients`."""
+    generator, optimizer = torch.Generator().manual_seed(1), torch.optim.AdamW([weight])
+    for step in range(steps):
+        grads = compute_gradients(weight, generator)
+        if pipeline is None:
+            weight.grad = grads.double().mean(0).float()
+        else:
+            weight.grad = pc.simulate(pipeline, list(grads), backend="nccl", check="off").trees[0]
+        decay = (1 + math.cos(math.pi * step / steps)) / 2
+        optimizer.param_groups[0]["lr"] = peak_rate * min(1, (step + 1) / 20) * decay
+        optimizer.step()
+    return weight
+
+
+def test_sqrt4_reaches_the_dense_loss_if_each_rank_holds_another_class():
+    generator = torch.Generator().manual_seed(0)
+    # As in pretrained features, most of each input is shared by all classes.
+    centers = torch.randn(128, generator=generator) + 0.06 * torch.randn(10, 1, 128, generator=generator)
+    inputs, targets = (
+        centers + 0.1 * torch.randn(10, 256, 128, generator=generator),
+        0.9 * torch.eye(10)[:, None] + 0.01,
+    )
+
+    def compute_gradients(weight, generator):
+        batch = inputs[:, torch.randint(256, (64,), generator=generator)]
+        return ((batch @ weight.T).softmax(2) - targets).mT @ batch / 64
+
+    weights = (train(pipeline, torch.zeros(10, 128), compute_gradients, 0.03) for pipeline in (None, "sqrt4"))
+    dense, compressed = (-((inputs @ weight.T).log_softmax(2) * targets).sum(2).mean() for weight in weights)
+    assert compressed - dense < 0.003
+
+
+def test_sqrt4_learns_small_outputs_beside_one_with_30000_times_their_weight():
+    importance, truth = torch.tensor([3e4] + [1.0] * 31), 0.3 * draw_values("normal", 1024, 0).view(32, 32)
+
+    def compute_gradients(weight, generator):
+        x, noise = torch.randn(2, 4, 32, 32, generator=generator)
+        return x.mT @ ((x @ (weight - truth) + 0.3 * noise) * importance) / 32
+
+    weight = train("sqrt4", torch.zeros(32, 32), compute_gradients, 0.02)
+    assert (weight - truth)[:, 1:].square().sum() < 0.003 * truth[:, 1:].square().sum()
+
+
+@pytest.mark.parametrize(("pipeline", "ratio", "factor"), [("sqrt8", 15_000.0, 1.5), ("sqrt4", 10_000.0, 2.5)])
+def test_small_input_columns_are_learned_beside_a_large_one(pipeline, ratio, factor):
+    scale = torch.tensor([ratio] + [1.0] * 31)
+    truth = 0.2 * draw_values("normal", 1024, 0).view(32, 32) / scale
+
+    def compute_gradients(weight, generator):
+        x, noise = torch.randn(2, 4, 32, 32, generator=generator)
+        return (x * scale @ (weight - truth).T + 0.1 * noise).mT @ (x * scale) / 32
+
+    weights = (train(each, torch.zeros(32, 32), compute_gradients, 0.01) for each in (None, pipeline))
+    dense, compressed = (((weight - truth) * scale).square().sum(1).mean() + 0.01 for weight in weights)
+    assert compressed < factor * dense
