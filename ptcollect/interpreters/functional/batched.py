@@ -13,7 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import split_residual
 from ptcollect.codecs.cast import SATURATED, cast_saturating
+from ptcollect.codecs.codec import lets_residuals_wait
 from ptcollect.foundation.leaves.dtypes import has_fractions, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves, sort_leaves
 from ptcollect.foundation.state.layout import StageStates, State
@@ -90,7 +92,7 @@ class _BatchedReducer(Reducer):
         if padding is not None:
             rows.zero_()
         columns = dict(zip(spec.paths, split(rows), strict=True))
-        _fill_columns(columns, leaves, residuals)
+        waiting = _fill_columns(columns, leaves, residuals, waits=lets_residuals_wait(context.codec))
         if padding is not None:
             padding.fill_gaps(rows)
 
@@ -100,6 +102,8 @@ class _BatchedReducer(Reducer):
             rows.zero_()
         else:
             result = formula.encoded(rows, comm, options)
+        for path, residual in waiting.items():
+            columns[path].add_(residual)
         result = _narrow_result(result, rows, like.dtype, context)
 
         if residuals is not None and like.is_floating_point():
@@ -110,14 +114,22 @@ class _BatchedReducer(Reducer):
         }
 
 
-def _fill_columns(columns: Leaves, leaves: Leaves, residuals: Residuals | None) -> None:
-    """Write each leaf plus its residual, if it has one, into its `columns` of a bucket."""
+def _fill_columns(columns: Leaves, leaves: Leaves, residuals: Residuals | None, *, waits: bool) -> Leaves:
+    """Write each leaf plus its residual, if it has one, into its `columns` of a bucket.
+
+    With `waits`, return the parts of the residuals that are not added; see `lets_residuals_wait`.
+    """
+    waiting = {}
     for path, place in columns.items():
         leaf = leaves[path].reshape(len(place), -1)
-        if residuals is not None and path in residuals.owed:
-            torch.add(leaf, residuals.owed.pop(path).reshape(len(place), -1), out=place)
-        else:
+        if residuals is None or path not in residuals.owed:
             place.copy_(leaf)
+            continue
+        residual = residuals.owed.pop(path).reshape(len(place), -1)
+        if waits:
+            residual, waiting[path] = split_residual(leaf, residual)
+        torch.add(leaf, residual, out=place)
+    return waiting
 
 
 def _narrow_result(result: Tensor, errors: Tensor, dtype: torch.dtype, context: Context) -> Tensor:

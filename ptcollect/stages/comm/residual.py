@@ -82,11 +82,13 @@ def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:
 class Residual:
     """A buffer that accumulates a bucket's compression error, scaled so that it can be added to this rank's input.
 
-    The buffer is not zeroed in advance, because most elements are written exactly once.
+    The buffer is not zeroed in advance, because most elements are written exactly once. With `waits`, the previous
+    residual stays in it where the input is 0; see `lets_residuals_wait`.
     """
 
-    def __init__(self, row: Row) -> None:
+    def __init__(self, row: Row, *, waits: bool = False) -> None:
         self.row = row
+        self.waits = waits
         self.is_released = False
         self._written: list[tuple[int, int]] = []
 

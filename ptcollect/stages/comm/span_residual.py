@@ -23,11 +23,13 @@ class SpanResidual:
     Args:
         leaves: the leaves of the bucket.
         previous: their residuals from the last step, in any layout.
+        waits: as for `Residual`.
     """
 
     is_released = False  # see `Residual.release`
 
-    def __init__(self, leaves: Sequence[Tensor], previous: Sequence[Tensor | Spans]) -> None:
+    def __init__(self, leaves: Sequence[Tensor], previous: Sequence[Tensor | Spans], *, waits: bool) -> None:
+        self.waits = waits
         self._shapes = [leaf.shape for leaf in leaves]
         self._dtype, self._device = wide_dtype(leaves[0].dtype), leaves[0].device
         self._bounds = list(itertools.accumulate(map(torch.Size.numel, self._shapes), initial=0))

@@ -56,5 +56,6 @@ async def reduce_slice(
     if comm.residual is not None and residual is not None:
         residual.close()
         errors = await twins_comm.all_gather(residual.row.read())
-        comm.residual.claim(0, x.numel())[0].write(errors[: x.numel()])
+        row, adds = comm.residual.claim(0, x.numel())
+        (row.add if adds else row.write)(errors[: x.numel()])
     return (await twins_comm.all_gather(result))[: x.numel()]

@@ -1,0 +1,78 @@
+"""Under error feedback with a quantizer, a gradient that is exactly zero stays zero, and its residual waits."""
+
+import pytest
+import torch
+
+import ptcollect as pc
+from tests.codecs.test_sqrt8 import either_way
+from tests.support.codec_table import Books, feedback, residuals, run
+from tests.support.hops import draw_values
+from tests.support.ranks import on_ranks
+
+INT8 = pc.compress("int8")
+SETUPS = {
+    "gloo": (pc.parse("int8"), {}),
+    "nccl": (pc.parse("int8"), {"backend": "nccl"}),
+    "nodes": (pc.parse("int8"), {"nodes": 2}),
+    "nccl-nodes": (pc.parse("int8"), {"nodes": 2, "backend": "nccl"}),
+    "ring": (feedback(pc.bucketize(), pc.compress("sqrt4"), pc.ring_reduce()), {}),
+    "all-gather": (feedback(pc.compress("int4"), pc.all_gather_avg()), {}),
+    "auto": (feedback(pc.bucketize(), pc.compress("sqrt8"), pc.auto_reduce()), {}),
+    "shard": (feedback(pc.bucketize(), pc.shard(), INT8, pc.all_to_all_avg()), {"nodes": 2}),
+    "fp8": (pc.parse("fp8"), {}),
+    "fp8-nodes": (pc.parse("fp8"), {"nodes": 2, "backend": "nccl"}),
+    "fp4": (pc.parse("fp4"), {}),
+    "ternary": (pc.parse("ternary"), {}),
+}
+PRUNING_STEP = 2
+
+
+def draw_pruned(rank, step):
+    tree = {"weight": draw_values("normal", 1500, 10 * step + rank), "bias": draw_values("normal", 30, step - rank)}
+    if step >= PRUNING_STEP:
+        tree["weight"][::2] = 0
+    return tree
+
+
+def sum_residuals(states):
+    return sum(dict(residuals(state))["weight"].double() for state in states)
+
+
+@either_way
+@pytest.mark.parametrize("setup", SETUPS)
+def test_pruned_gradients_stay_zero_and_the_sum_is_conserved(mode, setup):
+    pipeline, options = SETUPS[setup]
+    with mode():
+        states, books = run(pipeline, 4, PRUNING_STEP, Books(4), make=draw_pruned, **options)
+        before, arrived = sum_residuals(states), books.arrived["weight"]
+        states, books = run(pipeline, 4, 2, books, states, first=PRUNING_STEP, make=draw_pruned, **options)
+    assert before[::2].count_nonzero() > 700
+    assert torch.equal(books.arrived["weight"][::2], arrived[::2])
+    assert torch.equal(sum_residuals(states)[::2], before[::2])
+    books.check(states, draw_pruned(0, 0))
+
+
+@pytest.mark.parametrize("name", ["topk", "sign", "int2", "rotated"])
+def test_sparsifiers_and_codecs_that_change_zeros_still_send_their_residuals(name):
+    first = pc.simulate(name, [draw_pruned(rank, 0) for rank in range(2)])
+    zeros = {path: torch.zeros_like(leaf) for path, leaf in first.trees[0].items()}
+    assert pc.simulate(name, [zeros, zeros], first.states).trees[0]["weight"].any()
+
+
+@on_ranks(2)
+def test_weights_that_a_tensor_hook_prunes_stay_zero(rank, n):
+    torch.manual_seed(0)
+    model, mask = torch.nn.Linear(32, 32, bias=False), torch.ones(32, 32)
+    model.weight.register_hook(lambda grad: grad * mask)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    pc.attach("int8", model, optimizer)
+    torch.manual_seed(1 + rank)
+    for step in range(6):
+        if step == 3:
+            mask[:, ::2] = 0
+            model.weight.data.mul_(mask)
+            optimizer.state[model.weight]["exp_avg"].mul_(mask)
+        optimizer.zero_grad()
+        (model(torch.randn(8, 32)) - torch.randn(8, 32)).square().mean().backward()
+        optimizer.step()
+    assert not model.weight[:, ::2].any()
