@@ -10,10 +10,8 @@ from ptcollect.commands.gpu_candidates import STOCK
 from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.steps_to_loss import ALLOWANCES, FINE_TUNING
 from ptcollect.stages.inputs import runs_on_weights
-from ptcollect.transforms.compress import list_codecs
 
 SQRT4_COST = "It may need a few percent more steps."
-SQRT4_BIAS = "sqrt4 is biased if the ranks hold different classes of data; then use sqrt8 or error feedback."
 _HOOK = """\
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 model.register_comm_hook(None, default_hooks.bf16_compress_hook)"""
@@ -99,17 +97,10 @@ def _describe_cost(row: Candidate) -> Iterator[str]:
         yield f"This may need {row.allowance:.2g} times the steps, judging by small models on up to 8 ranks."
     elif row.name not in (STOCK, "dense"):
         yield "It is assumed to need no extra steps."
-    if _has_biased_codec(row):
-        yield SQRT4_BIAS
     if row.weights is not None:
         yield "Do not compress the weights in preference or RL training."
         if row.weights.name not in ("sqrt8", "bf16", "fp16"):
             yield "Prefer --weights sqrt8: with coarser rounding, the saved model can be worse than it evaluates."
-
-
-def _has_biased_codec(row: Candidate) -> bool:
-    has_sqrt4 = any(codec.name == "sqrt4" for codec in list_codecs(row.pipeline))
-    return has_sqrt4 and "error_feedback" not in row.pipeline.state_names
 
 
 def _format_code(job: PlanJob, row: Candidate, user_wrapper: str) -> Iterator[str]:
