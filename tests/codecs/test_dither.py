@@ -157,10 +157,8 @@ def test_sqrt4_reaches_the_dense_loss_if_each_rank_holds_another_class():
     generator = torch.Generator().manual_seed(0)
     # As in pretrained features, most of each input is shared by all classes.
     centers = torch.randn(128, generator=generator) + 0.06 * torch.randn(10, 1, 128, generator=generator)
-    inputs, targets = (
-        centers + 0.1 * torch.randn(10, 256, 128, generator=generator),
-        0.9 * torch.eye(10)[:, None] + 0.01,
-    )
+    inputs = centers + 0.1 * torch.randn(10, 256, 128, generator=generator)
+    targets = 0.9 * torch.eye(10).unsqueeze(1) + 0.01
 
     def compute_gradients(weight, generator):
         batch = inputs[:, torch.randint(256, (64,), generator=generator)]

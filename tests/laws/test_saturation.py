@@ -69,4 +69,4 @@ def test_a_custom_mean_saturates(averages):
     async def high_mean(x, comm):
         return await add_all(x, comm) / comm.size * 1.01  # as by a codec's error
 
-    assert pc.simulate(pc.chain(SQRT4, high_mean()), list(draw_rows())).trees[0][0] == LARGEST
+    assert pc.simulate(pc.chain(pc.compress("int8"), high_mean()), list(draw_rows())).trees[0][0] == LARGEST

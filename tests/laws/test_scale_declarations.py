@@ -365,7 +365,8 @@ def test_a_reducer_that_declares_nothing_gets_no_padding(codec, backend):
     pipeline = pc.chain(pc.bucketize(), pc.compress(codec), signs_avg())
     magnitude = 2 * (3 * 8 + 18) / 21
     expected = {"a": torch.full((3,), magnitude), "b": torch.full((18,), -magnitude)}
-    torch.testing.assert_close(pc.simulate(pipeline, trees, backend=backend).trees[0], expected, rtol=0.01, atol=0)
+    tolerance = 2 / 42 if codec == "sqrt4" else 0.01  # two encodings of one magnitude; see `sqrt4`
+    torch.testing.assert_close(pc.simulate(pipeline, trees, backend=backend).trees[0], expected, rtol=tolerance, atol=0)
 
 
 @pytest.mark.parametrize("transpose", [None, "self"])

@@ -113,3 +113,17 @@ def test_ranks_get_the_same_bits_from_float16_under_any_loss_scale(n):
     first, *others = pc.simulate(pc.chain(pc.compress("fp16"), pc.auto_reduce()), grads, loss_scale=1000.0).trees
     assert all(torch.equal(first, other) for other in others)
     torch.testing.assert_close(first, sum(grads) / n, rtol=0, atol=4e-3)
+
+
+@pytest.mark.parametrize(("codec", "rounds"), [("bf16", 22), ("sqrt4", 2), ("int8", 2), ("topk", 2)])
+def test_only_a_cast_takes_the_ring(codec, rounds):
+    pipeline = pc.chain(pc.compress(codec), pc.auto_reduce(0, direct=0))
+    assert pc.simulate(pipeline, trees(12, 3000)).rounds == [rounds] * 12
+
+
+def test_a_quantizer_has_the_error_of_two_encodings():
+    """One encoding of sqrt4 loses 11 % of normal values, and two lose 16 %. A ring of 12 would lose 28 %."""
+    grads = trees(12, 30_000)
+    mean = torch.stack(grads).double().mean(0)
+    result = pc.simulate(pc.chain(pc.compress("sqrt4"), pc.auto_reduce(direct="1KiB")), grads).trees[0]
+    assert (result - mean).norm() < 0.17 * mean.norm()

@@ -2,6 +2,8 @@
 
 import pytest
 import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
 from tests.codecs.test_sqrt8 import either_way
@@ -76,3 +78,35 @@ def test_weights_that_a_tensor_hook_prunes_stay_zero(rank, n):
         (model(torch.randn(8, 32)) - torch.randn(8, 32)).square().mean().backward()
         optimizer.step()
     assert not model.weight[:, ::2].any()
+
+
+@pytest.mark.parametrize("reducer", [pc.all_to_all_avg(), pc.ring_reduce()], ids=repr)
+def test_residuals_wait_under_vmap(reducer):
+    pipeline = feedback(pc.bucketize(), INT8, reducer)
+    states = pc.vmap(pipeline.init)(stack_ranks(0))
+    for step in range(PRUNING_STEP + 1):
+        before = dict(residuals(states))["weight"]
+        results, states = pc.vmap(pipeline.update)(stack_ranks(step), states)
+    assert before[:, ::2].any()
+    assert not results["weight"][:, ::2].any()
+    assert torch.equal(dict(residuals(states))["weight"][:, ::2], before[:, ::2])
+
+
+def stack_ranks(step):
+    trees = [draw_pruned(rank, step) for rank in range(4)]
+    return {path: torch.stack([tree[path] for tree in trees]) for path in trees[0]}
+
+
+@on_ranks(2, 3)
+def test_residuals_wait_between_fsdp_shards(rank, n):
+    model = fully_shard(torch.nn.Linear(32, 30), mesh=init_device_mesh("cpu", (n,)))
+    pc.attach("int8", model)
+    torch.manual_seed(rank)
+    for step in range(3):
+        x = torch.randn(8, 32)
+        x[:, ::2] *= step < 2
+        model.zero_grad()
+        model(x).square().mean().backward()
+    grad = model.weight.grad.to_local()
+    assert grad[:, 1::2].any()
+    assert not grad[:, ::2].any()
