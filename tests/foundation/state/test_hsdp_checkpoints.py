@@ -49,9 +49,10 @@ def sum_gradients(model, steps):
 def read_residual(model):
     """Return the error-feedback residual, averaged over the replicas, as a flat tensor.
 
-    Backward passes with zero gradients flush the residual into the synchronized gradients, which are then summed.
+    Backward passes with tiny gradients flush the residual into the synchronized gradients, which are then summed. At
+    a gradient of exactly zero, it would wait.
     """
-    return sum(flatten(run_backward(model, factor=0.0)) for _ in range(8))
+    return sum(flatten(run_backward(model, factor=1e-20)) for _ in range(8))
 
 
 @on_ranks(4, name=PIPELINES, steps=in_turn([2, 0]))
