@@ -38,7 +38,7 @@ def test_a_residual_saved_with_unpadded_quantization_blocks_is_fully_applied(ran
     assert all(value.abs().max() > 1e-5 for value in unsent.values())
     for step in range(3):
         run.model.zero_grad()
-        (0 * write_runs.compute_loss(run.model, write_runs.make_batch(step))).backward()
+        (1e-20 * write_runs.compute_loss(run.model, write_runs.make_batch(step))).backward()  # at 0, residuals wait
         run.optimizers[0].step()
         for name, param in run.layers.named_parameters():
             unsent[name] -= param.grad

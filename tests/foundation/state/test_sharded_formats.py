@@ -43,5 +43,6 @@ def check_delivery(n, version, case):
                 handle.load_state_dict(saved["sync"])
             else:
                 dcp.load({"sync": handle}, checkpoint_id=Path(folder, before))
-            delivered = sum(write_sharded.deliver(model, torch.zeros(38)) for _ in range(8))
+            tiny = torch.full((38,), 1e-20)  # at 0, residuals wait
+            delivered = sum(write_sharded.deliver(model, tiny) for _ in range(8))
             torch.testing.assert_close(delivered, saved["missing"])
