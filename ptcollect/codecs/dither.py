@@ -116,7 +116,7 @@ class Dithered(BlockCodec):
         factors = multiply_scales(units, alpha, like.dtype)
         stop = 0
         for buffer, place in zip(buffers, places, strict=True):
-            codes = place.view(torch.int8) if self.bits == 8 else self._unpack_codes(place, len(buffer))
+            codes = self.numbers(self._unpack_codes(place, len(buffer)))
             for code_rows, rows in zip(self._rows(codes.float()), self._rows(buffer), strict=True):
                 at = slice(stop, stop + len(rows))
                 levels = code_rows.abs().add_(offsets[at]).mul_(code_rows)  # c (c - 1 + 2 f)

@@ -93,8 +93,8 @@ class _Sqrt4(Dithered):
         return (headers >> 16).short().view(torch.bfloat16), codes.masked_fill_(blocks.lack_codes(), 0)
 
     def _widen(self, levels: Tensor, codes: Tensor, modes: Tensor, offsets: Tensor) -> Tensor:
-        tops = select_by_mode(modes, self._units)
-        return torch.where(codes == -8, -tops, super()._widen(levels, codes, modes, offsets))
+        tops = select_by_mode(modes, self._units).copysign(codes)
+        return torch.where(codes.abs() == 8, tops, super()._widen(levels, codes, modes, offsets))
 
     def _pack_codes(self, codes: Tensor) -> Tensor:
         # Adjacent codes share a byte, so that the Triton kernel needs no second launch to pack them.

@@ -84,7 +84,7 @@ class Program:
 
     @property
     def step_count(self):
-        """The steps with random gradients, and under error feedback one with zeros, which sends the residuals."""
+        """The steps with random gradients, and under error feedback one with tiny ones, which sends the residuals."""
         return STEP_COUNT + self.has_feedback
 
     def is_frozen(self, path):
@@ -153,7 +153,7 @@ def make_batches(program, index, rank):
     """Return the gradients of each backward pass of a rank's step."""
     generator = torch.Generator().manual_seed(random.Random(f"{program.name} {index} {rank}").getrandbits(31))
     weights = program.step_weights[index]
-    magnitude = 1.0 if index < STEP_COUNT else 0.0
+    magnitude = 1.0 if index < STEP_COUNT else 1e-20
     if weights is not None and weights[rank] == 0:
         magnitude = math.nan  # the mean over no samples
     shapes = {}

@@ -40,23 +40,24 @@ MESH_WORLDS = ("aabb", "aaabbb", "aabbcc")
 DIRECT_CALLS = ("simulate", "call", "donate")
 
 # The largest error of one encoding, over the largest input. Other codecs have no such bound.
+# Those of sqrt8 and sqrt4 are half a step of the power 4. The oracle's margin covers the rare power 8.
 CODEC_ERRORS = {
     None: 0,
     "bf16": 2**-8,
     "fp16": 2**-11,
     "int8": 1 / 254,
-    "sqrt8": 1 / 127,
-    "sqrt4": 1 / 7,
+    "sqrt8": 2 / 127,
+    "sqrt4": 2 / 7,
     "int4": 1 / 14,
     "custom block": 1 / 50,
     "long block": 1 / 50,
     "custom plain": 2**-8,
-    "copied sqrt8": 1 / 127,
+    "copied sqrt8": 2 / 127,
     "fixed block": 1 / 50,
     "leaf scale": 1 / 254,
     "unguarded leaf": 1 / 254,
     "no scale": 2**-8,
-    "sqrt4 subclass": 1 / 7,
+    "sqrt4 subclass": 2 / 7,
     "bf16 subclass": 1 / 16 + 2**-8,
     "noisy": 1 / 27,
     "no zeros": 1 / 50,
