@@ -1,5 +1,7 @@
 """The benchmark `different_classes`, and the advice that rests on its recorded results."""
 
+from statistics import mean
+
 import pytest
 import torch
 
@@ -31,9 +33,10 @@ def test_tasks_that_share_a_simulation_end_as_they_do_alone():
     torch.testing.assert_close(tasks[1].model.weight, alone.model.weight)
 
 
-def test_both_remedies_end_at_the_dense_loss_on_every_seed_and_sqrt4_does_not():
+def test_all_pipelines_end_at_the_dense_loss():
     results = read_results("different_classes")
     gaps = {name: list_gaps(results, "A class per rank", title) for title, name in different_classes.PIPELINES.items()}
-    assert min(gaps.pop("sqrt4")) > 0.003
+    assert abs(mean(gaps.pop("sqrt4"))) <= 0.003  # its noise alone moves a seed by that much
+    assert abs(mean(gaps["sqrt8"])) <= 0.001
     assert all(abs(gap) <= 0.003 for each in gaps.values() for gap in each)
-    assert different_classes.SQRT4_WITH_FEEDBACK in (DOCS / "compression.md").read_text(encoding="utf-8")
+    assert different_classes.SQRT4_WITH_FEEDBACK in (DOCS / "planning.md").read_text(encoding="utf-8")

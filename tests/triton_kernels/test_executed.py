@@ -23,7 +23,7 @@ NUMEL = 1272  # the second tile is partial
 LARGE_NUMEL, TAIL = 2**31 + 2**20, 2048
 CUTS = (300, 1100)
 HOPS = {
-    "vectorized": {"numel": NUMEL, "offset": 4, "grain": 4, "residual": "added", "out": "over x"},
+    "vectorized": {"numel": NUMEL, "offset": 4, "grain": 4, "residual": "added", "out": "over x", "waits": True},
     "unaligned-bfloat16": {"numel": NUMEL - 37, "offset": 3, "dtype": torch.bfloat16},
 }
 for_each_target = pytest.mark.parametrize("target", ["sm_75", "sm_90"])

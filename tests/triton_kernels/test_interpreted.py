@@ -98,6 +98,16 @@ def test_kernel_self_check_at_first_use_passes(name, encodes, keep, grain):
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
+@pytest.mark.parametrize("name", ["int8", "sqrt4"])
+@pytest.mark.parametrize("encodes", [True, False])
+def test_kernel_self_check_passes_for_residuals_that_wait(name, encodes):
+    codec = codecs.by_name(name)
+    hop, _ = Case(codec, 8, received=False, waits=True, grain=4).build()
+    variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
+    assert variant.waits
+    assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
+
+
 @pytest.mark.parametrize("codec", [*QUANTIZERS, codecs.bf16(), codecs.fp16()], ids=repr)
 @pytest.mark.parametrize("least", [3, 1500, 9001])
 def test_fused_payload_sum_equals_decoding_and_adding_in_order(codec, least):
