@@ -149,7 +149,10 @@ class Guard(StepListener):
             self._survey_ignored(optimizer)
 
     def _survey_ignored(self, optimizer: Any) -> None:
-        layout = ModelLayout(parameters_of(self._model), self._model)  # this may be inside FSDP's backward: no reshard
+        known = parameters_of(self._model)
+        if not select_held(optimizer, with_gradients(known)):  # another model's, maybe after this one's group has ended
+            return
+        layout = ModelLayout(known, self._model)  # this may be inside FSDP's backward: no reshard
         # The claims on a sharded model leave out its ignored parameters.
         others = [each for each in layout.claims if not any(map(is_dtensor, each.parameters.values()))]
         claimed = {id(param) for each in others if each is not self._claim for param in each.parameters.values()}
