@@ -70,6 +70,14 @@ def split_residual(x: Tensor, residual: Tensor) -> tuple[Tensor, Tensor]:
     return residual.masked_fill(is_zero, -0.0), residual.masked_fill(~is_zero, -0.0)
 
 
+def release_residual(value: Tensor, waiting: Tensor, unit: float) -> Tensor:
+    """Return `value` plus ``waiting / unit`` wherever `value` is not 0, and clear those elements of `waiting`."""
+    is_zero = value == 0
+    total = waiting.masked_fill(is_zero, -0.0).mul_(1 / unit).add_(value)
+    waiting.masked_fill_(is_zero.logical_not_(), -0.0)
+    return total
+
+
 def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
     """Compute ``into *= keep``, then ``into[positions] += alpha * values``.
 

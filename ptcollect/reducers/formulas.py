@@ -12,10 +12,11 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.arithmetic import divide
+from ptcollect.codecs.arithmetic import divide, release_residual
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.rows import can_round_rows, round_rows
 from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.torch_internals import copy_each
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.stages.comm.comm import Comm
@@ -23,7 +24,10 @@ from ptcollect.stages.comm.comm import Comm
 PlainFormula: TypeAlias = Callable[[Tensor, Mapping[str, Any]], Tensor]
 """From ``[ranks, elements]`` and the reducer's options to a new tensor of that shape, or to one row for all ranks."""
 EncodedFormula: TypeAlias = Callable[[Tensor, Comm, Mapping[str, Any]], Tensor]
-"""A `PlainFormula` with a codec. It may overwrite the rows; with ``options["records"]`` they become the residuals."""
+"""A `PlainFormula` with a codec. It may overwrite the rows; with ``options["records"]`` they become the residuals.
+
+``options["waiting"]``, unless None, holds the residuals that wait. The formula zeroes those that it sends.
+"""
 
 
 class Formula(NamedTuple):
@@ -83,6 +87,17 @@ def split_chunks(rows: Tensor) -> Iterator[tuple[int, Tensor]]:
             yield first, rows.narrow(1, first * (size + 1), count * length).view(len(rows), count, length)
 
 
+def _split_with_waiting(rows: Tensor, options: Mapping[str, Any]) -> Iterator[tuple[int, Tensor, Tensor | None]]:
+    """Yield the groups of `split_chunks`, each with the same view of the residuals that wait."""
+    waiting = {} if options["waiting"] is None else dict(split_chunks(options["waiting"]))
+    return ((first, chunks, waiting.get(first)) for first, chunks in split_chunks(rows))
+
+
+def _select_held(chunks: Tensor, shift: int) -> tuple[Tensor, Tensor]:
+    """Return views of chunk c at rank c + `shift`: on one diagonal, and on another after the ranks wrap around."""
+    return chunks.diagonal(-shift).mT, chunks.diagonal(len(chunks) - shift).mT
+
+
 def average_in_order(rows: Tensor) -> Tensor:
     """Return the mean over the ranks, summed in their order."""
     total, scale = torch.zeros_like(rows[0]), partial_scale(rows.dtype, len(rows))
@@ -102,17 +117,22 @@ def encode_once(plain: PlainFormula) -> EncodedFormula:
 def compute_ring(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
     """Compute the result of `ring_reduce` with a codec from all ranks' stacked `rows`; see `EncodedFormula`."""
     n, results = comm.size, []
-    for first, chunks in split_chunks(rows):
+    for first, chunks, waiting in _split_with_waiting(rows, options):
         arrived, previous = rows.new_zeros(()), 1.0
         for hop in range(n):
-            # Chunk c is at rank c + hop: on one diagonal, and on another after the ranks wrap around.
             shift, scale = (first + hop) % n, partial_scale(rows.dtype, hop + 1)
-            held = chunks.diagonal(-shift).mT, chunks.diagonal(n - shift).mT
+            held = _select_held(chunks, shift)
+            sizes = [len(each) for each in held]
             divisor = 1.0 if hop < n - 1 else scale * (1 if options.get("op") == "sum" else n)
             value = divide(torch.cat(held).mul_(scale).add_(arrived, alpha=scale / previous), divisor)
+            if waiting is not None and hop:
+                places = _select_held(waiting, shift)
+                rest = torch.cat(places)
+                value = release_residual(value, rest, divisor / scale)
+                copy_each(list(places), list(rest.split_with_sizes(sizes)))
             arrived, previous = send_rows(value, comm, shift, hop), scale
             if options["records"]:
-                errors = value.sub_(arrived).split_with_sizes([len(each) for each in held])
+                errors = value.sub_(arrived).split_with_sizes(sizes)
                 for place, error in zip(held, errors, strict=True):
                     torch.mul(error, divisor / scale, out=place)
         results.append(arrived.flatten())
@@ -122,8 +142,11 @@ def compute_ring(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor
 def compute_all_to_all(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
     """Compute the result of `all_to_all_avg` with a codec from all ranks' stacked `rows`; see `EncodedFormula`."""
     results = []
-    for first, chunks in split_chunks(rows):
-        means = average_in_order(send_and_record(chunks, comm, 0, first))
+    for first, chunks, waiting in _split_with_waiting(rows, options):
+        means, owned = average_in_order(send_and_record(chunks, comm, 0, first)), chunks.diagonal(-first).mT
+        if waiting is not None:
+            means = release_residual(means, owned.add_(waiting.diagonal(-first).mT), comm.size)
+            waiting.diagonal(-first).zero_()
         results.append(send_and_record(means, comm, first, comm.size).flatten())
-        chunks.diagonal(-first).mT.add_(means.mul_(comm.size))  # the owner of a chunk has the error of its mean
+        owned.add_(means.mul_(comm.size))  # the owner of a chunk has the error of its mean
     return torch.cat(results)

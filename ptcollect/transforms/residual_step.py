@@ -35,6 +35,7 @@ async def apply_with_residuals(
     *,
     make_residual: Callable[[str, Tensor], Tensor] | None,
     records_rounding: Callable[[Pipeline, Context], bool],
+    may_wait: bool,
 ) -> tuple[Leaves, Leaves, StageStates]:
     """Return the result of `inner` on ``tree + addends``, the new residuals, and the next state of `inner`.
 
@@ -48,10 +49,12 @@ async def apply_with_residuals(
         context: the context of the call.
         make_residual: maps a path and its compression error to the residual; None if that is the error itself.
         records_rounding: returns whether this rank's errors include the rounding of results to a narrow dtype.
+        may_wait: see `Residuals.may_wait`.
     """
     paths = set(addends)
     narrow = {path for path, leaf in tree.items() if leaf.dtype not in _RESIDUAL_DTYPES and path in paths}
     residuals = Residuals(addends, leaf_scale=context.wire.leaf_scale, owed_is_temporary=isinstance(addends, Waiting))
+    residuals.may_wait = may_wait
     widened, adds_rounding = narrow, False
     if narrow:
         adds_rounding = records_rounding(inner, context)

@@ -161,13 +161,15 @@ def test_bfloat16_weights_are_summed_in_float32():
 @pytest.mark.parametrize("text", ["dense", "int8", "int4"])
 def test_splitting_a_channels_last_leaf_into_several_messages_keeps_the_result(nodes, text, monkeypatch):
     inputs = [each.contiguous(memory_format=torch.channels_last) for each in draw((151, 100, 9, 9), len(nodes))]
-    pipeline = pc.parse(text)
+    # Under feedback, a rank adds its residual to the mean that it encodes, and the cut decides which mean that is.
+    pipeline = pc.parse(text) if text == "dense" else pc.chain(pc.bucketize(), pc.compress(text), pc.average())
     whole = pc.simulate(pipeline, inputs, nodes=nodes)
     monkeypatch.setattr(pieces, "PIECE", 2**18)
-    cut = pc.simulate(pipeline, inputs, nodes=nodes)
+    cut, with_feedback = (pc.simulate(each, inputs, nodes=nodes) for each in (pipeline, pc.parse(text)))
     assert cut.rounds[0] > whole.rounds[0]
     assert same_data([cut.trees, cut.bytes], [whole.trees, whole.bytes])
-    assert measure_error(cut.trees[0], inputs) < {"dense": 1e-6, "int8": 0.012, "int4": 0.17}[text]
+    for result in (cut.trees[0], with_feedback.trees[0]):
+        assert measure_error(result, inputs) < {"dense": 1e-6, "int8": 0.012, "int4": 0.17}[text]
 
 
 def test_bucketize_device_cap_applies_on_nccl_only():

@@ -95,7 +95,7 @@ class Case:
         parked = self.residual == "over x" and self.dtype == torch.float32 and self.carried
         hop.residual = hop.x if parked else scatter(3) if self.residual else None
         hop.adds_residual = self.residual == "added"
-        hop._waits = self.waits and self.carried and bool(self.residual) and self.keep != 0
+        hop._waits = self.waits and (bool(self.residual) and self.keep != 0 if self.carried else hop.adds_residual)
         hop.out = hop.x if self.out == "over x" and not parked else scatter(4, self.dtype) if self.out else None
         return hop, buffers
 

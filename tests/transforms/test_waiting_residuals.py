@@ -18,6 +18,8 @@ SETUPS = {
     "nodes": (pc.parse("int8"), {"nodes": 2}),
     "nccl-nodes": (pc.parse("int8"), {"nodes": 2, "backend": "nccl"}),
     "ring": (feedback(pc.bucketize(), pc.compress("sqrt4"), pc.ring_reduce()), {}),
+    "int8-auto": (feedback(pc.bucketize(), INT8, pc.auto_reduce()), {}),
+    "int8-ring": (feedback(pc.bucketize(), INT8, pc.ring_reduce()), {}),
     "all-gather": (feedback(pc.compress("int4"), pc.all_gather_avg()), {}),
     "auto": (feedback(pc.bucketize(), pc.compress("sqrt8"), pc.auto_reduce()), {}),
     "shard": (feedback(pc.bucketize(), pc.shard(), INT8, pc.all_to_all_avg()), {"nodes": 2}),
@@ -52,6 +54,36 @@ def test_pruned_gradients_stay_zero_and_the_sum_is_conserved(mode, setup):
     assert torch.equal(books.arrived["weight"][::2], arrived[::2])
     assert torch.equal(sum_residuals(states)[::2], before[::2])
     books.check(states, draw_pruned(0, 0))
+
+
+def draw_for_one_rank(rank, step):
+    """Return a tree whose small elements only rank 0 has, beside large ones that make the codec round them."""
+    weight = 1 + 0.1 * draw_values("normal", 1500, 10 * step + rank)
+    weight *= rank == 0
+    weight[::8] = 1000
+    return {"weight": weight}
+
+
+@either_way
+@pytest.mark.parametrize("setup", ["gloo", "nccl", "nodes", "nccl-nodes", "shard", "int8-auto", "int8-ring"])
+def test_the_error_of_a_sum_does_not_wait_for_the_gradient_of_the_rank_that_encoded_it(mode, setup):
+    pipeline, options = SETUPS[setup]
+    with mode():
+        states, books = run(pipeline, 4, 60, Books(4), make=draw_for_one_rank, **options)
+    level = 1000 / 127  # each of up to four encodings errs by half of it, in a mean of four ranks
+    assert sum_residuals(states).abs().max() < 4 * level
+    books.check(states, draw_for_one_rank(0, 0))
+
+
+@pytest.mark.parametrize("reducer", [pc.all_to_all_avg(), pc.ring_reduce(), pc.average()], ids=repr)
+def test_vmap_releases_waiting_residuals_as_the_simulator_does(reducer):
+    pipeline, states = feedback(pc.bucketize(), INT8, reducer), None
+    stacked = pc.vmap(pipeline.init)(stack_ranks(0, draw_for_one_rank))
+    for step in range(20):
+        expected = pc.simulate(pipeline, [draw_for_one_rank(rank, step) for rank in range(4)], states)
+        results, stacked = pc.vmap(pipeline.update)(stack_ranks(step, draw_for_one_rank), stacked)
+        states = expected.states
+        assert torch.equal(results["weight"][0], expected.trees[0]["weight"])
 
 
 @pytest.mark.parametrize("name", ["topk", "sign", "int2", "rotated"])
@@ -92,8 +124,8 @@ def test_residuals_wait_under_vmap(reducer):
     assert torch.equal(dict(residuals(states))["weight"][:, ::2], before[:, ::2])
 
 
-def stack_ranks(step):
-    trees = [draw_pruned(rank, step) for rank in range(4)]
+def stack_ranks(step, draw=draw_pruned):
+    trees = [draw(rank, step) for rank in range(4)]
     return {path: torch.stack([tree[path] for tree in trees]) for path in trees[0]}
 
 

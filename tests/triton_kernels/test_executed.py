@@ -25,6 +25,7 @@ CUTS = (300, 1100)
 HOPS = {
     "vectorized": {"numel": NUMEL, "offset": 4, "grain": 4, "residual": "added", "out": "over x", "waits": True},
     "unaligned-bfloat16": {"numel": NUMEL - 37, "offset": 3, "dtype": torch.bfloat16},
+    "mean": {"numel": NUMEL, "grain": 4, "carried": False, "received": False, "residual": "added", "waits": True},
 }
 for_each_target = pytest.mark.parametrize("target", ["sm_75", "sm_90"])
 for_each_codec = pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int8", "int4", "bf16", "fp16"])

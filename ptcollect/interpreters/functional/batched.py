@@ -92,7 +92,10 @@ class _BatchedReducer(Reducer):
         if padding is not None:
             rows.zero_()
         columns = dict(zip(spec.paths, split(rows), strict=True))
-        waiting = _fill_columns(columns, leaves, residuals, waits=lets_residuals_wait(context.codec))
+        may_wait = residuals is not None and residuals.may_wait
+        waiting = torch.zeros_like(rows) if may_wait and lets_residuals_wait(context.codec) else None
+        waiting_columns = {} if waiting is None else dict(zip(spec.paths, split(waiting), strict=True))
+        _fill_columns(columns, leaves, residuals, waiting_columns)
         if padding is not None:
             padding.fill_gaps(rows)
 
@@ -101,9 +104,9 @@ class _BatchedReducer(Reducer):
             result = formula.plain(rows, options)
             rows.zero_()
         else:
-            result = formula.encoded(rows, comm, options)
-        for path, residual in waiting.items():
-            columns[path].add_(residual)
+            result = formula.encoded(rows, comm, options | {"waiting": waiting})
+        if waiting is not None:
+            rows.add_(waiting)
         result = _narrow_result(result, rows, like.dtype, context)
 
         if residuals is not None and like.is_floating_point():
@@ -114,22 +117,21 @@ class _BatchedReducer(Reducer):
         }
 
 
-def _fill_columns(columns: Leaves, leaves: Leaves, residuals: Residuals | None, *, waits: bool) -> Leaves:
+def _fill_columns(columns: Leaves, leaves: Leaves, residuals: Residuals | None, waiting: Leaves) -> None:
     """Write each leaf plus its residual, if it has one, into its `columns` of a bucket.
 
-    With `waits`, return the parts of the residuals that are not added; see `lets_residuals_wait`.
+    The part of a residual that waits is written to its columns in `waiting`, if it has any; see `lets_residuals_wait`.
     """
-    waiting = {}
     for path, place in columns.items():
         leaf = leaves[path].reshape(len(place), -1)
         if residuals is None or path not in residuals.owed:
             place.copy_(leaf)
             continue
         residual = residuals.owed.pop(path).reshape(len(place), -1)
-        if waits:
-            residual, waiting[path] = split_residual(leaf, residual)
+        if path in waiting:
+            residual, rest = split_residual(leaf, residual)
+            waiting[path].copy_(rest)
         torch.add(leaf, residual, out=place)
-    return waiting
 
 
 def _narrow_result(result: Tensor, errors: Tensor, dtype: torch.dtype, context: Context) -> Tensor:

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.padding import Padding
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.comm import Comm
@@ -41,12 +40,11 @@ class BucketData:
     """The padding that keeps the leaves in separate quantization blocks."""
     may_overflow: bool = False
     """Whether the result may be a sum. A mean exceeds its dtype's range only by a codec's error, and is clamped."""
-    inner_codecs: Sequence[Codec] = ()
-    """The codecs of the stages to which `shard` passes a part of the bucket."""
+    waits: bool = False
+    """Whether residuals wait where the input is 0; see `lets_residuals_wait`."""
     _old_residuals: list[Tensor] = field(default_factory=list)  # until they are added to the leaves
     _new_residuals: list[Tensor] = field(default_factory=list)
     _residual: Residual | SpanResidual | None = None  # through which the reducer writes the new residuals
-    _waits: bool = False  # see `lets_residuals_wait`
     _rounds_result: bool = False  # whether the bucket rounds a float32 result to its 16-bit leaves
     _records_rounding: bool = False  # whether it adds the error of that rounding to this rank's residual
     _owner_rounds: bool = False  # see `Comm._owner_rounds`

@@ -41,6 +41,8 @@ class Residuals:
     """Whether this rank's residuals include the rounding error of 16-bit results; None if the caller rounds them."""
     owed_is_temporary: bool = False
     """Whether `take` computes new tensors, which may be overwritten."""
+    may_wait: bool = False
+    """Whether the new residuals are owed in a later call, so that parts may wait; see `lets_residuals_wait`."""
     reuse: ResidualReuse | None = None
     """Set where `owed` may be updated in place."""
     leaf_scale: float = 1.0

@@ -46,16 +46,24 @@ async def reduce_slice(
     """
     width = -(-x.numel() // twins.size)
     width += -width % get_block_size(comm.codec, width)
-    own_slice = x[twins.rank * width : (twins.rank + 1) * width]
-    if own_slice.numel() < width:
-        own_slice = torch.nn.functional.pad(own_slice, (0, width - own_slice.numel()))
-    residual = None if comm.residual is None else Residual(Row.over(torch.empty_like(own_slice)))
+    own_slice, residual = _cut_slice(x, twins.rank, width), None
+    if comm.residual is not None:
+        whole, is_written = comm.residual.claim(0, x.numel())
+        errors = _cut_slice(whole.read(), twins.rank, width) if is_written else torch.empty_like(own_slice)
+        residual = Residual(Row.over(errors), waits=comm.residual.waits)
+        if is_written:  # with the part that waits
+            residual.claim(0, width)
     result = await reduce(own_slice, comm.replace(residual=residual, draw=f"{comm.draw}slice {twins.rank} of "))
 
     twins_comm = comm.replace(about=replace(comm.about, axis=twins.axis), rank=twins.rank, size=twins.size)
-    if comm.residual is not None and residual is not None:
+    if residual is not None:
         residual.close()
         errors = await twins_comm.all_gather(residual.row.read())
-        row, adds = comm.residual.claim(0, x.numel())
-        (row.add if adds else row.write)(errors[: x.numel()])
+        whole.write(errors[: x.numel()])
     return (await twins_comm.all_gather(result))[: x.numel()]
+
+
+def _cut_slice(x: Tensor, index: int, width: int) -> Tensor:
+    """Return slice number `index` of `x`, padded with zeros to `width` elements."""
+    part = x[index * width : (index + 1) * width]
+    return part if part.numel() == width else torch.nn.functional.pad(part, (0, width - part.numel()))
