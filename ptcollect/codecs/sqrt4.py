@@ -29,10 +29,10 @@ from ptcollect.kernels.hop import Format, Kind
 def sqrt4(block: int = 32) -> Codec:
     """4.5 bits per element, rounded without bias as by `sqrt8`, with codes from -8 to 7 and 2 bytes per block.
 
-    A block takes the power 4 if a nonzero element is below 1/4096 of the largest, or if their geometric mean is below
-    about 1/23 of it. It takes the power 8 if an element is below 1/65536. In such blocks, the largest element has its
-    own code. Zeros stay zero. A block with only one nonzero magnitude, such as a scalar's, is rounded to the nearest
-    level, which is within 2.4 %.
+    A block takes the power 4 if the geometric mean of its nonzero elements is below about 1/23 of the largest, where
+    none counts as less than 1/512 of it. It takes the power 8 if most of them are below 1/65536. In such blocks, the
+    largest element has its own code. Zeros stay zero. A block with only one nonzero magnitude, such as a scalar's, is
+    rounded to the nearest level, which is within 2.4 %.
 
     The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
     ``"sqrt8"``, so use it only where the link still limits the step.
@@ -114,10 +114,10 @@ class _Sqrt4(Dithered):
 
 def _choose_modes(blocks: Blocks, sizes: Tensor, opposite: Tensor) -> Tensor:
     """Return the mode of each block. `opposite` is the largest magnitude whose sign is not the largest element's."""
-    nonzero = sizes.view(torch.int32).clamp(max=1)
-    excess = (blocks.distances >> MEAN_SHIFT).sub_(nonzero, alpha=MEAN_4 >> MEAN_SHIFT).sum(1, keepdim=True)
-    is_wide = (blocks.span > SQRT4.span_4) | (excess > 0)
-    modes = is_wide.int() + (blocks.span > SQRT4.span_8)
+    nonzero = sizes.view(torch.int32).clamp(max=1).sum(1, keepdim=True)
+    total = blocks.distances.clamp(max=SQRT4.span_4).bitwise_right_shift_(MEAN_SHIFT).sum(1, keepdim=True)
+    is_wide = total > nonzero * (MEAN_4 >> MEAN_SHIFT)
+    modes = is_wide.int() + (2 * (blocks.distances > SQRT4.span_8).sum(1, keepdim=True) > nonzero)
     gap = (blocks.distances - 1).bitwise_and_(0x7FFFFFFF).amin(1, keepdim=True)  # a distance of 0 comes last
     is_alone = (gap >= OUTLIER_GAP) & (opposite != to_float(blocks.largest))
     return blocks.limit_modes(modes.masked_fill_(is_wide & is_alone & (blocks.span <= OUTLIER_SPAN), OUTLIER))

@@ -34,7 +34,7 @@ class Layout(NamedTuple):
     phases: int
     """The number of phases, and the mask of their index. It is odd, so that 1/2 is among them."""
     span_4: int
-    """The distance from the largest to the smallest nonzero magnitude above which a block takes the power 4."""
+    """The distance beyond which a nonzero element calls for the power 4. For sqrt8, one such element decides."""
     span_8: int
     """The same for the power 8."""
     units_2: float
@@ -47,11 +47,13 @@ class Layout(NamedTuple):
 SQRT8 = Layout(10, 8, 0, 255, 14 * OCTAVE, 30 * OCTAVE, 127.0**2, 127.0**4, 127.0**8)
 
 # The top has only 2 bits of mantissa. Above the power 2 it may be rounded down, from up to 1.25 times its value.
-# Few small elements do not justify a higher power here, whose coarse levels harm all the others.
-SQRT4 = Layout(21, 19, 16, 7, 12 * OCTAVE, 16 * OCTAVE, 8.0**2, 7**4 / 1.25, 7**8 / 1.25)
+# A few tiny elements, as of nearly dead units, must not raise the power here: each step doubles the others' error.
+# So the power 8 needs more than half of the nonzero elements beyond its span. The power 4 needs a mean distance above
+# MEAN_4, in which none counts as more than its span. That is twice MEAN_4, so that more than half always suffice.
+SQRT4 = Layout(21, 19, 16, 7, 9 * OCTAVE, 16 * OCTAVE, 8.0**2, 7**4 / 1.25, 7**8 / 1.25)
 
 # The rest is for sqrt4 only.
-MEAN_4 = 9 * OCTAVE // 2  # a larger mean distance also gives the power 4, or AdamW's error rises by a tenth
+MEAN_4 = 9 * OCTAVE // 2  # a count alone would miss blocks of many fairly small elements, which matter to AdamW
 MEAN_SHIFT = 20  # distances are summed in eighths of an octave, so that 2**20 of them fit an int32
 OPPOSITE_FACTOR = 8**2 / 7**2  # the sign opposite to the largest element's has only 7 codes
 # In the mode OUTLIER, all other elements are more than OUTLIER_GAP below the largest, and their codes, of the power 4,

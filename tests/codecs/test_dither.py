@@ -192,3 +192,15 @@ def test_small_input_columns_are_learned_beside_a_large_one(pipeline, ratio, fac
     weights = (train(each, torch.zeros(32, 32), compute_gradients, 0.01) for each in (None, pipeline))
     dense, compressed = (((weight - truth) * scale).square().sum(1).mean() + 0.01 for weight in weights)
     assert compressed < factor * dense
+
+
+@either_way
+@pytest.mark.parametrize("tiny", [1e-4, 1e-7, 1e-12])
+@pytest.mark.parametrize("period", [8, 32])
+def test_a_few_tiny_elements_do_not_coarsen_the_others_under_sqrt4(mode, tiny, period):
+    """Nearly dead units have such gradients. With the power 8, the error would be a third."""
+    x = draw_values("normal", 2**14, 0)
+    x[::period] *= tiny
+    with mode():
+        errors = round_trip(C.sqrt4(), x).double() - x.double()
+    assert errors.norm() < 0.13 * x.double().norm()
