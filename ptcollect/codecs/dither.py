@@ -6,13 +6,15 @@ covers the magnitudes from (c - 1 + f)**p to (c + f)**p units. Its *level* is th
 
 This is subtractive dither: the decoder reads f from the block's header, so the error is that of nearest rounding, and
 not the larger one of stochastic rounding. The phase is a hash of the block, so it changes whenever the gradient does.
-Encoding a decoded block again therefore adds a new error.
+Encoding a decoded block again therefore adds a new error, under which weights would drift. For them, a variant of each
+codec takes the power 2 and the phase 1/2. That is nearest rounding, which encodes a decoded block to itself.
 
 kernels/dither_format.py has the layout of the headers, and the constants.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, NamedTuple
 
@@ -65,16 +67,21 @@ class Blocks(NamedTuple):
         mixed = (mixed ^ mixed >> 15) * HASH_FACTOR_2 & _UINT32
         return cls(largest, distances, distances.amax(1, keepdim=True), mixed)
 
-    def choose_phases(self, fitted: Tensor | float) -> Tensor:
+    def choose_phases(self, fitted: Tensor | float, *, nearest: bool) -> Tensor:
         """Return the hashed phases, or the `fitted` ones, with which a level is closest to the largest magnitude.
 
         A block is fitted if it has only that magnitude, as a scalar with its padding has, or if it could overflow.
+        With `nearest`, 1/2 replaces the hash.
         """
         hashed = (self.hash >> (32 - PHASE_BITS)).float().mul_(2 * MIN_PHASE).add_(MIN_PHASE)
-        return torch.where((self.span == 0) | (self.largest >= MIN_HUGE), fitted, hashed)
+        return torch.where(
+            (self.span == 0) | (self.largest >= MIN_HUGE), fitted, hashed.fill_(0.5) if nearest else hashed
+        )
 
-    def limit_modes(self, modes: Tensor) -> Tensor:
-        """Return `modes`, with the power 2 for the blocks that are too small or too large for another."""
+    def limit_modes(self, modes: Tensor, *, nearest: bool) -> Tensor:
+        """Return `modes`, with the power 2 for the blocks that are too small or too large for another, or `nearest`."""
+        if nearest:
+            return torch.full_like(modes, POWER_2)
         return modes.masked_fill((self.largest < MIN_WIDE) | (self.largest >= MIN_HUGE), POWER_2)
 
     def lack_codes(self) -> Tensor:
@@ -91,6 +98,8 @@ class Dithered(BlockCodec):
     _layout: ClassVar[Layout]
     _units: ClassVar[tuple[float, ...]]
     """The top of a block in its units, by mode."""
+    _nearest: ClassVar[bool] = False
+    """Whether this is the variant for weights. It is a subclass, so that the codec has no further option."""
 
     def _quantise_safely(self, rows: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Tensor]:
         if rows.dtype != torch.float32:
@@ -136,6 +145,18 @@ class Dithered(BlockCodec):
         cubic.mul_(q).add_(((w * 4 - 4) * w + 4 / 3) * w)
         # A level near 0 is a difference of larger terms, whose rounding must not change its sign.
         return torch.where(modes == POWER_8, cubic, q.add_(w * 2)).abs_().mul_(levels)
+
+
+@functools.lru_cache(maxsize=256)
+def get_variant(kind: Callable[[int], Dithered], block: int) -> Dithered:
+    """Return one codec of the class `kind` for all steps, so that its cached properties last."""
+    return kind(block)
+
+
+def round_top(bits: Tensor, layout: Layout, *, nearest: bool) -> Tensor:
+    """Round the magnitudes `bits` up to a top, or to the `nearest` one, which a decoded block then gets again."""
+    step = 1 << layout.top_shift
+    return (bits.clamp(max=INFINITE - step) + (step // 2 if nearest else step - 1)) & -step
 
 
 def round_to_codes(sizes: Tensor, modes: Tensor, phases: Tensor) -> Tensor:

@@ -99,6 +99,10 @@ class _Rotated(Placing):
     def scaled(self, scale: float) -> Codec:
         return replace(self, codec=self.codec.scaled(scale))
 
+    def _adapt(self, *, to_weights: bool) -> Codec:
+        inner = self.codec._adapt(to_weights=to_weights)
+        return self if inner is self.codec else replace(self, codec=inner)
+
     def wire_bytes(self, numel: int) -> int:
         return self.codec.wire_bytes(numel)
 

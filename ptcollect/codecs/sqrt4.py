@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.codec import Codec
-from ptcollect.codecs.dither import Blocks, Dithered, round_to_codes, select_by_mode, to_float
+from ptcollect.codecs.dither import Blocks, Dithered, get_variant, round_to_codes, round_top, select_by_mode, to_float
 from ptcollect.kernels.dither_format import (
-    INFINITE,
     MEAN_4,
     MEAN_SHIFT,
     MIN_PHASE,
@@ -32,7 +31,7 @@ def sqrt4(block: int = 32) -> Codec:
     A block takes the power 4 if the geometric mean of its nonzero elements is below about 1/23 of the largest, where
     none counts as less than 1/512 of it. It takes the power 8 if most of them are below 1/65536. In such blocks, the
     largest element has its own code. Zeros stay zero. A block with only one nonzero magnitude, such as a scalar's, is
-    rounded to the nearest level, which is within 2.4 %.
+    rounded to the nearest level, which is within 2.4 %. Weights are always rounded to nearest, as by `sqrt8`.
 
     The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
     ``"sqrt8"``, so use it only where the link still limits the step.
@@ -80,10 +79,10 @@ class _Sqrt4(Dithered):
         largest = to_float(blocks.largest)
         positive, negative = rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_()
         opposite = torch.minimum(positive, negative).clamp_(min=0).abs_()
-        modes = _choose_modes(blocks, sizes, opposite)
-        tops = _choose_tops(blocks, modes, opposite)
+        modes = blocks.limit_modes(_choose_modes(blocks, sizes, opposite), nearest=self._nearest)
+        tops = _choose_tops(blocks, modes, opposite, nearest=self._nearest)
         inverse_units = select_by_mode(modes, self._units) / to_float(tops)
-        phases = blocks.choose_phases(fitted=_fit_phases(largest * inverse_units))
+        phases = blocks.choose_phases(fitted=_fit_phases(largest * inverse_units), nearest=self._nearest)
 
         is_flipped = positive > negative
         signed = rows * (1 - 2 * is_flipped.float())
@@ -109,7 +108,15 @@ class _Sqrt4(Dithered):
     @functools.cached_property
     def fused_format(self) -> Format | None:
         has_kernel = self.block % 2 == 0 and not self._changes_format_of(_Sqrt4)
-        return Format(Kind.SQRT4, self._group, self.block) if has_kernel else None
+        return Format(Kind.SQRT4, self._group, self.block, nearest=self._nearest) if has_kernel else None
+
+    def _adapt(self, *, to_weights: bool) -> Codec:
+        return get_variant(_NearestSqrt4 if to_weights else _Sqrt4, self.block) if self.is_builtin else self
+
+
+class _NearestSqrt4(_Sqrt4):
+    name = "sqrt4"
+    _nearest = True
 
 
 def _choose_modes(blocks: Blocks, sizes: Tensor, opposite: Tensor) -> Tensor:
@@ -120,17 +127,16 @@ def _choose_modes(blocks: Blocks, sizes: Tensor, opposite: Tensor) -> Tensor:
     modes = is_wide.int() + (2 * (blocks.distances > SQRT4.span_8).sum(1, keepdim=True) > nonzero)
     gap = (blocks.distances - 1).bitwise_and_(0x7FFFFFFF).amin(1, keepdim=True)  # a distance of 0 comes last
     is_alone = (gap >= OUTLIER_GAP) & (opposite != to_float(blocks.largest))
-    return blocks.limit_modes(modes.masked_fill_(is_wide & is_alone & (blocks.span <= OUTLIER_SPAN), OUTLIER))
+    return modes.masked_fill_(is_wide & is_alone & (blocks.span <= OUTLIER_SPAN), OUTLIER)
 
 
-def _choose_tops(blocks: Blocks, modes: Tensor, opposite: Tensor) -> Tensor:
+def _choose_tops(blocks: Blocks, modes: Tensor, opposite: Tensor, *, nearest: bool) -> Tensor:
     """Return the bits of each block's top, without its sign."""
-    step = 1 << SQRT4.top_shift
     needed = torch.maximum(blocks.largest, (opposite * OPPOSITE_FACTOR).view(torch.int32))
-    rounded_up = needed.clamp_(max=INFINITE - step) + (step - 1)
+    rounded = round_top(needed, SQRT4, nearest=nearest)  # if it is rounded down, 72 units still have the code 8
     # Where the top stands for the largest element, nearest rounding would bias that element by up to 11 %.
     noise = (blocks.hash & 0xFFFF).int() << (SQRT4.top_shift - 16)  # the phase has other bits of the hash
-    return torch.where(modes == POWER_2, rounded_up, blocks.largest + noise) & -step
+    return torch.where(modes == POWER_2, rounded, blocks.largest + noise) & -(1 << SQRT4.top_shift)
 
 
 def _fit_phases(sizes: Tensor) -> Tensor:

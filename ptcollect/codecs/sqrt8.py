@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.codec import Codec
-from ptcollect.codecs.dither import Blocks, Dithered, round_to_codes, select_by_mode, to_float
-from ptcollect.kernels.dither_format import INFINITE, SQRT8
+from ptcollect.codecs.dither import Blocks, Dithered, get_variant, round_to_codes, round_top, select_by_mode, to_float
+from ptcollect.kernels.dither_format import SQRT8
 from ptcollect.kernels.hop import Format, Kind
 
 
@@ -27,6 +27,9 @@ def sqrt8(block: int = 256) -> Codec:
     is at most about :math:`\sqrt{u |x_i|} + u`.
 
     Equal inputs give equal results, but inputs that differ in one bit get independent errors in that block.
+
+    Weights are rounded to the nearest level of p = 2 instead, so that they do not drift when they are sent again. That
+    holds under `local_sgd`, `sync_params`, `broadcast` and FSDP2's ``weights=``, but not for DiLoCo's pseudo-gradients.
 
     The short name ``"sqrt8"`` has no `error_feedback`, and therefore no state.
 
@@ -65,15 +68,24 @@ class _Sqrt8(Dithered):
     block: int = 256
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        sizes, step = rows.abs(), 1 << SQRT8.top_shift
+        sizes, nearest = rows.abs(), self._nearest
         blocks = Blocks.measure(sizes)
-        modes = blocks.limit_modes((blocks.span > SQRT8.span_4).int() + (blocks.span > SQRT8.span_8))
-        tops = (blocks.largest.clamp(max=INFINITE - step) + (step - 1)) & -step
-        phases = blocks.choose_phases(fitted=0.5)  # the level of code 127 is then the top
+        modes = blocks.limit_modes((blocks.span > SQRT8.span_4).int() + (blocks.span > SQRT8.span_8), nearest=nearest)
+        tops = round_top(blocks.largest, SQRT8, nearest=nearest)
+        phases = blocks.choose_phases(fitted=0.5, nearest=nearest)  # the level of code 127 is then the top
         codes = round_to_codes(sizes.mul_(select_by_mode(modes, self._units) / to_float(tops)), modes, phases)
         codes.copysign_(rows).masked_fill_(blocks.lack_codes(), 0)
         return to_float(self._build_headers(blocks, tops, modes, phases)), codes
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
-        return None if self._changes_format_of(_Sqrt8) else Format(Kind.SQRT8, self._group, self.block)
+        has_kernel = not self._changes_format_of(_Sqrt8)
+        return Format(Kind.SQRT8, self._group, self.block, nearest=self._nearest) if has_kernel else None
+
+    def _adapt(self, *, to_weights: bool) -> Codec:
+        return get_variant(_NearestSqrt8 if to_weights else _Sqrt8, self.block) if self.is_builtin else self
+
+
+class _NearestSqrt8(_Sqrt8):
+    name = "sqrt8"
+    _nearest = True

@@ -36,6 +36,16 @@ def test_after_remove_the_model_computes_with_exact_weights(rank, n, install, re
 
 
 @on_ranks(2)
+def test_decayed_columns_do_not_coarsen_the_other_weights(rank, n):
+    model = build_layers(1)
+    model[0].weight.data[:, ::32] *= 1e-12
+    weight, bias = (param.detach().double() for param in model.parameters())
+    pc.attach("sqrt8", shard(model), weights="sqrt8")
+    with torch.no_grad():
+        assert model(torch.eye(64)).double().dist(weight.T + bias) < 0.008 * (weight.T + bias).norm()
+
+
+@on_ranks(2)
 def test_remove_discards_prefetched_weights(rank, n):
     model, x = shard(build_layers(2)), torch.randn(4, 64) + rank
     handle = pc.attach("sqrt8", model, weights="sqrt8")

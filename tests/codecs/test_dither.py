@@ -204,3 +204,48 @@ def test_a_few_tiny_elements_do_not_coarsen_the_others_under_sqrt4(mode, tiny, p
     with mode():
         errors = round_trip(C.sqrt4(), x).double() - x.double()
     assert errors.norm() < 0.13 * x.double().norm()
+
+
+@either_way
+@for_both
+def test_the_variant_for_weights_rounds_to_the_nearest_square_and_keeps_a_decoded_block(mode, codec):
+    codec, x = codec._adapt(to_weights=True), torch.cat([draw_every_mode(), draw_values("normal", 2**16, 0)])
+    x = x[x != 0]  # a block with one magnitude has a fitted phase
+    with mode():
+        packet, decoded = codec.encode(x, KEY), round_trip(codec, x)
+        assert torch.equal(round_trip(codec, decoded), decoded)
+    _, modes, units, _, _ = parse_packet(codec, packet, len(x))
+    assert not modes.any()
+    roots = (x / units).abs().sqrt()
+    is_clear = (roots % 1 - 0.5).abs() > 1e-4
+    expected = roots.round().square() * units.abs() * x.sign()
+    torch.testing.assert_close(decoded.double()[is_clear], expected[is_clear], rtol=1e-6, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:.*receives weights and rounds them")
+@pytest.mark.parametrize(("name", "error"), [("sqrt8", 0.008), ("sqrt4", 0.13)])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "chain(local_sgd(1), bucketize(), compress({!r}), average())",
+        "chain(compress({!r}), local_sgd(1), average())",
+        "chain(bucketize(), compress({!r}), broadcast())",
+    ],
+)
+def test_weights_that_are_sent_again_and_again_do_not_drift(text, name, error):
+    weight = 0.02 * draw_values("normal", 4096, 0)
+    weight[::32] *= 1e-12  # decayed columns
+    pipeline, trees, states = pc.parse(text.format(name)), [weight] * 3, None
+    for _ in range(20):
+        run = pc.simulate(pipeline, trees, states)
+        trees, states = run.trees, run.states
+    assert trees[0].double().dist(weight.double()) < error * weight.double().norm()
+
+
+@for_both
+@pytest.mark.parametrize("order", [1, -1])
+def test_pseudo_gradients_are_dithered_like_gradients(codec, order):
+    pipeline = pc.chain(*[pc.diloco(1, outer=pc.sgd(1.0)), pc.compress(codec)][::order], pc.all_gather_avg())
+    change = draw_every_mode()
+    run = pc.simulate(pipeline, [-change] * 2, [pipeline.init(torch.zeros_like(change))] * 2)
+    torch.testing.assert_close(run.trees[0], -round_trip(codec, change), rtol=1e-6, atol=0)

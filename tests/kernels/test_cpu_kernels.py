@@ -27,13 +27,14 @@ from tests.support.hops import (
     draw_values,
     kernels_off,
     seeded,
+    with_variants,
 )
 
 BLOCKS = st.sampled_from([64, 128, 256, 65536, 2**40]) | st.integers(1, 1500)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
-    "sqrt8": st.builds(codecs.sqrt8, BLOCKS),
-    "sqrt4": st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2)),
+    "sqrt8": with_variants(st.builds(codecs.sqrt8, BLOCKS)),
+    "sqrt4": with_variants(st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2))),
     "int4": st.builds(codecs.int4, BLOCKS),
     "sign": st.builds(codecs.sign, BLOCKS),
     "int2": st.builds(codecs.int2, BLOCKS),

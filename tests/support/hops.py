@@ -24,6 +24,11 @@ def seeded(examples):
     )
 
 
+def with_variants(strategy):
+    """Draw a codec from `strategy`, or its variant for weights."""
+    return st.builds(lambda codec, to_weights: codec._adapt(to_weights=to_weights), strategy, st.booleans())
+
+
 def kernels_off():
     return mock.patch.dict(os.environ, PTCOLLECT_KERNELS="0")
 

@@ -104,8 +104,9 @@ def test_kernel_has_division_instructions_only_if_the_divisor_is_not_one():
 
 
 @pytest.mark.parametrize("name", ["sqrt8", "sqrt4"])
-def test_divisions_round_to_nearest_and_keep_subnormals(name):
-    codec = codecs.by_name(name)
+@pytest.mark.parametrize("to_weights", [False, True])
+def test_divisions_round_to_nearest_and_keep_subnormals(name, to_weights):
+    codec = codecs.by_name(name)._adapt(to_weights=to_weights)
     with compile_launches("sm_80") as binaries:
         hop, _ = Case(codec, 8, divisor=0.75, grain=4).build()
         gpu.run_hop(codec.fused_format, hop, torch.empty(codec.wire_bytes(8), dtype=torch.uint8))

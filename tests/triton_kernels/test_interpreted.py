@@ -17,13 +17,13 @@ from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
 from ptcollect.kernels.self_check import passes_check, passes_sum_check
 from tests.codecs import test_sqrt4, test_sqrt8
-from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded
+from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded, with_variants
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
-    "sqrt8": st.builds(codecs.sqrt8, BLOCKS),
-    "sqrt4": st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2)),
+    "sqrt8": with_variants(st.builds(codecs.sqrt8, BLOCKS)),
+    "sqrt4": with_variants(st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2))),
     "int4": st.builds(codecs.int4, BLOCKS),
     "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
     "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),

@@ -24,7 +24,7 @@ class StageOptions:
     """Whether a residual may be stored as `Spans`, for only the part that this rank encodes."""
 
 
-ON_WEIGHTS = StageOptions(Wire(on_weights=True))
+ON_WEIGHTS = StageOptions(Wire(on_weights=True, sends_weights=True))
 """For a tree that holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
 
 

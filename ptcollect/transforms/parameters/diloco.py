@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, ClassVar, NamedTuple
 
@@ -227,7 +227,10 @@ class InnerCall(Pipeline):
         return f"chain({self.around!r}, {self.inner!r})"
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        return await self.inner.apply(tree, state, context.replace(wire=replace(context.wire, sharding=self.sharding)))
+        wire = context.wire.replace(sharding=self.sharding, sends_weights=_sends_parameters(self.inner))
+        if wire.codec is not None:  # that of a `compress` around DiLoCo
+            wire = wire.replace(codec=wire.codec._adapt(to_weights=wire.sends_weights))
+        return await self.inner.apply(tree, state, context.replace(wire=wire))
 
 
 class StateKeys(NamedTuple):
