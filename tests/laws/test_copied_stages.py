@@ -163,4 +163,6 @@ def test_a_copied_codec_equals_its_original_between_shards(rank, n):
     for name in CODECS:
         pipelines = build_twins(name)
         weights = GUIDE_CODECS.get(name) or (get_original(name)(), copy_stage(name)())
+        if name.startswith("sqrt"):  # only the built-in ones have a variant for weights
+            weights = None, None
         assert_same(*[train_with_fsdp(each, weights=codec) for each, codec in zip(pipelines, weights, strict=True)])
