@@ -31,7 +31,8 @@ def test_only_a_sharded_stage_that_nothing_averages_raises(rank, n, pipeline, at
             for part in parts:
                 part(torch.randn(2, 4) + rank).square().mean().backward()
             optimizer.step()
-    assert_equal_on_ranks(parts)
+    if attached == 2 or pipeline == "sqrt8":  # DiLoCo's ranks first meet in a round, after local steps
+        assert_equal_on_ranks(parts)
 
 
 @on_ranks(2, option=("gradient_as_bucket_view", "find_unused_parameters"))

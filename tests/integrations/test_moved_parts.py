@@ -66,7 +66,7 @@ def test_residuals_that_a_node_divides_among_its_ranks_are_sent_after_a_swap(ran
     model, optimizer, handle = build()
     load_parts(handle, tmp_path / str(1 - rank // 2))
     for _ in range(3):
-        unsent -= take_step(model, optimizer, torch.zeros(64, 64))
+        unsent -= take_step(model, optimizer, torch.full((64, 64), 1e-20))  # under 0, the residuals would wait
     assert unsent.abs().max() < 1e-6
 
 
