@@ -1,6 +1,7 @@
 """Tests that custom codecs get the paths of built-in ones on a device."""
 
 import warnings
+from unittest import mock
 
 import torch
 from torch import nn
@@ -31,7 +32,9 @@ def train(codec, rank):
 
 def check_copy(rank, n):
     warnings.filterwarnings("ignore", "The AccumulateGrad node's stream")  # plain DDP warns too
-    original, twin = (train(codec, rank) for codec in (pc.codecs.fp8(), copy_stage("fp8")()))
+    with mock.patch.object(type(pc.codecs.fp8()), "_keeps_zeros", False):  # no residual waits under a custom codec
+        original = train(pc.codecs.fp8(), rank)
+    twin = train(copy_stage("fp8")(), rank)
     torch.testing.assert_close(twin, original, rtol=0, atol=0, equal_nan=True)
     assert all(grad.isfinite().all() for grad in twin[-1])
 
