@@ -14,15 +14,16 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.checkpoint import PerRank
-from ptcollect.errors import warn_caller
 from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.integrations.accelerate_saves import AcceleratorSaves, read_records
 from ptcollect.integrations.binding import MetricsLog
-from ptcollect.integrations.part_files import commit_draft, make_key, remove_parts, write_draft
+from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state, refuse_saved_state, resume
 
@@ -36,6 +37,7 @@ class _Entry:
     def __init__(self, handle: Attachment, name: str, trial: int) -> None:
         self.find_handle, self.name, self.trial = weakref.ref(handle), name, trial
         self.has_state = has_state(handle.pipeline)
+        self.run = gather_objects(uuid4().hex)[0] if self.has_state else ""
         self.metrics = MetricsLog(weakref.proxy(handle), handle._steps, name)
         self.held: Attachment | None = handle
         """None once ``free_memory`` has released it."""
@@ -49,12 +51,11 @@ class AcceleratorHooks:
         self._accelerator, self._checkpoint = accelerator, ""
         self._entries: dict[int, _Entry] = {}  # by a number that is the same on all ranks, the oldest first
         self._count = self._trial = 0
-        self._after_save: list[Callable[[], None]] | None = None
-        """What must wait until accelerate has replaced its own files; None outside ``save_state``."""
+        self._saves = AcceleratorSaves(accelerator)
         undo = self._undo = ExitStack()
+        undo.callback(self._saves.clear)
         undo.callback(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
         # accelerate has no hooks at these points.
-        undo.callback(wrap_method(accelerator, "save_state", self._save_state))
         undo.callback(wrap_method(accelerator, "load_state", self._load_state))
         undo.callback(wrap_method(accelerator, "log", self._log))
         undo.callback(wrap_method(accelerator, "save_model", self._save_average))
@@ -83,29 +84,22 @@ class AcceleratorHooks:
         handles = {number: entry.find_handle() for number, entry in self._entries.items()}
         return {number: handle for number, handle in handles.items() if handle is not None}
 
-    def _select_checkpointed(self, handles: dict[int, Attachment]) -> dict[int, Attachment]:
-        """Keep one handle of each name: in its latest trial, the latest that has state, or else the latest."""
-        ordered = sorted(handles, key=lambda number: (self._entries[number].trial, self._entries[number].has_state))
-        latest = {self._entries[number].name: number for number in ordered}
-        return {number: handles[number] for number in sorted(latest.values())}
+    def _name_folders(self, handles: dict[int, Attachment]) -> dict[int, str]:
+        """Return the folders of the handles that a checkpoint holds: those in the latest trial of each model's name.
+
+        The latest handle with state, or else the latest, has that name. Further ones with state have a suffix.
+        """
+        folders: dict[int, str] = {}
+        for name in {self._entries[number].name for number in handles}:
+            entries = {number: self._entries[number] for number in handles if self._entries[number].name == name}
+            *others, owner = sorted(entries, key=lambda number: (entries[number].trial, entries[number].has_state))
+            others = [x for x in others if entries[x].has_state and entries[x].trial == entries[owner].trial]
+            others = [x for x in others if not self._is_registered(handles[x])]
+            folders |= {owner: name} | {number: f"{name}-{index}" for index, number in enumerate(others, 1)}
+        return dict(sorted(folders.items()))
 
     def _is_registered(self, handle: Attachment) -> bool:
         return any(handle is (x._handle if isinstance(x, PerRank) else x) for x in self._accelerator._custom_objects)
-
-    def _warn_of_unsaved(self, handles: dict[int, Attachment]) -> None:
-        """Warn if a handle has state that another handle of its model keeps out of checkpoints."""
-        owners = self._select_checkpointed(handles)
-        models = {(self._entries[number].name, self._entries[number].trial) for number in owners}
-        for number, handle in handles.items():
-            entry = self._entries[number]
-            is_saved = number in owners or self._is_registered(handle)
-            if entry.has_state and not is_saved and (entry.name, entry.trial) in models:
-                warn_caller(
-                    "ptcollect: a checkpoint holds the state of one handle for each model, so it lacks that of "
-                    f"{handle!r}, and does not resume it; call accelerator.register_for_checkpointing() with that "
-                    "handle. This is harmless if you save and load its state_dict yourself",
-                    RuntimeWarning,
-                )
 
     def _collect_released(self) -> None:
         if any(entry.held is None and entry.find_handle() for entry in self._entries.values()):
@@ -123,35 +117,15 @@ class AcceleratorHooks:
                 entry.remove_save_hook()
         return result
 
-    def _save_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._warn_of_unsaved(self._list_handles())
-        # A subclass or a patch may upload the folder before its own function returns.
-        is_plain = getattr(method, "__globals__", {}).get("__name__") == "accelerate.accelerator"
-        actions: list[Callable[[], None]] = []
-        self._after_save = actions if is_plain else None
-        try:
-            result = method(*args, **kwargs)
-        finally:
-            self._after_save = None
-        for action in actions:
-            action()
-        return result
-
     def _save(self, number: int, models: object, weights: object, checkpoint: str) -> None:
-        if (handle := self._select_checkpointed(self._list_handles()).get(number)) is None:
+        handles = self._list_handles()
+        folders = self._name_folders(handles)
+        if number not in folders:
             return
-        folder = Path(checkpoint, self._entries[number].name)
-        if draft := write_draft(handle, folder):
-            action: Callable[[], None] = partial(commit_draft, draft, handle.slot, folder)
-            replaces_files = (folder / make_key(handle.slot).name).exists()
-        elif _writes_weights(self._accelerator):
-            action, replaces_files = partial(remove_parts, folder), True
-        else:
-            return
-        if replaces_files and self._after_save is not None:
-            self._after_save.append(action)
-        else:
-            action()
+        if number == min(folders):
+            self._saves.clear()
+        if self._entries[number].has_state or _writes_weights(self._accelerator):
+            self._saves.add_handle(handles[number], Path(checkpoint, folders[number]), self._entries[number].run)
 
     def _note_checkpoint(self, models: object, folder: str) -> None:
         self._checkpoint = folder
@@ -160,16 +134,18 @@ class AcceleratorHooks:
         method(*args, **kwargs)  # gives every rank the weights of the first
         self._collect_released()  # a finished trial would try to load another model's state
         handles = self._list_handles()
+        records = read_records(self._checkpoint)
         if any(entry.has_state for entry in self._entries.values()):  # otherwise, one rank may load alone
             common = set.intersection(*gather_objects(set(handles)))
             handles = {number: handle for number, handle in handles.items() if number in common}
-        self._warn_of_unsaved(handles)
-        for number, handle in self._select_checkpointed(handles).items():
-            entry = self._entries[number]
-            if not self._is_loaded_by_accelerate(handle, entry):
+            records = next((each for each in gather_objects(records) if each is not None), None)
+        for number, name in self._name_folders(handles).items():
+            handle, entry = handles[number], self._entries[number]
+            is_left_out = name != entry.name and name not in (records or ())  # the user may have loaded it
+            if not is_left_out and not self._is_loaded_by_accelerate(handle, entry):
                 handle.reset()
                 load = resume if entry.has_state else refuse_saved_state
-                load(handle, self._checkpoint, entry.name)
+                load(handle, Path(self._checkpoint, name), None if records is None else records.get(name, SaveRecord()))
             entry.metrics = MetricsLog(weakref.proxy(handle), handle._steps, entry.name)
 
     def _is_loaded_by_accelerate(self, handle: Attachment, entry: _Entry) -> bool:

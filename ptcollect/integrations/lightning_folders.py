@@ -5,26 +5,49 @@ Each save has a subfolder for its step. The older ones are removed once the file
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.integrations.part_files import open_folder, save_part
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.state.layout import State
+from ptcollect.integrations.part_files import SAVE_KEY, SaveRecord, open_folder, remove_folder
+from ptcollect.integrations.parts import load_parts, save_part
+
+_FOLDER_KEY = "folder"
 
 
-def name_folder(checkpoint: Any) -> str:
-    """Return the folder that belongs to the file `checkpoint`."""
-    return f"{checkpoint}.ptcollect"
+def load_from_folder(handle: Attachment, trainer: Any, entry: State, load: Callable[[State], None]) -> None:
+    """Load the parts of the checkpoint that `trainer` resumes from, which has this `entry` for the callback."""
+    path, step = str(trainer.ckpt_path), f"step-{trainer.global_step}"
+    path = os.path.realpath(path) if Path(path).is_symlink() else path
+    record = SaveRecord(**entry.get(SAVE_KEY, {}))
+    if record.run:  # the file may have been renamed with its folder, or copied without it
+        saved = f"{path.removesuffix(Path(path).name)}{entry[_FOLDER_KEY]}"
+        candidates = [f"{folder}/{step}" for folder in (_name_folder(path), saved)]
+    else:  # format 2 had no folders for steps
+        candidates = [f"{path}.ptcollect/{step}", f"{path}.ptcollect"]
+    if not any(load_parts(handle, folder, record, load) for folder in candidates):
+        raise PipelineError(
+            f"cannot find the state of {handle!r} in {candidates[0]}; copy that folder together with the checkpoint"
+        )
 
 
-def save_with_folder(handle: Attachment, trainer: Any, filepath: Any, save_file: Callable[[], None]) -> None:
-    """Write this rank's part, and then call `save_file`, which writes the checkpoint at `filepath` on rank 0."""
+def save_with_folder(
+    handle: Attachment, trainer: Any, filepath: Any, save_file: Callable[[], None], entry: State
+) -> None:
+    """Write this rank's part, and then call `save_file`, which writes the checkpoint at `filepath` on rank 0.
+
+    `entry` is the callback's state in that checkpoint, to which this adds the save's record and folder.
+    """
     strategy, current = trainer.strategy, f"step-{trainer.global_step}"
     folder = _choose_folder(trainer, filepath)
-    save_part(handle, f"{folder}/{current}")
+    record = SaveRecord(strategy.broadcast(uuid4().hex), trainer.global_step, is_joint=True)
+    entry.update({SAVE_KEY: record._asdict(), _FOLDER_KEY: Path(folder).name})
+    save_part(handle, f"{folder}/{current}", record)
     strategy.barrier()
     save_file()
     strategy.barrier()
@@ -50,7 +73,7 @@ def remove_with_folder(trainer: Any, remove_file: Callable[[Any], None], filepat
     """Remove the checkpoint at `filepath`, and then its folder."""
     remove_file(filepath)
     if trainer.local_rank == 0:
-        _remove_path(*open_folder(name_folder(filepath)))
+        remove_folder(*open_folder(_name_folder(filepath)))
 
 
 def _choose_folder(trainer: Any, filepath: Any) -> str:
@@ -65,13 +88,20 @@ def _choose_folder(trainer: Any, filepath: Any) -> str:
         marker.touch()
     path, marker = trainer.strategy.broadcast((filepath, marker))
     if marker is None:
-        return name_folder(path)
+        return _name_folder(path)
     if is_reported and not marker.exists():
         path = Path(filepath).with_name(Path(path).name)
     trainer.strategy.barrier()
     if trainer.is_global_zero:
         marker.unlink()
-    return name_folder(path)
+    return _name_folder(path)
+
+
+def _name_folder(checkpoint: Any) -> str:
+    """Return the folder that belongs to the file `checkpoint`."""
+    name = Path(checkpoint).name
+    # After a requeue, Lightning takes every name with "hpc_ckpt_" for a checkpoint.
+    return f"{str(checkpoint).removesuffix(name)}{name.replace('hpc_ckpt_', 'hpc-ckpt-')}.ptcollect"
 
 
 def _is_reported_to_ray(trainer: Any, filepath: Any) -> bool:
@@ -90,9 +120,4 @@ def _list_names(files: Any, root: str) -> list[str]:
 
 def _remove_entries(files: Any, root: str, names: list[str]) -> None:
     for name in names:
-        _remove_path(files, f"{root}/{name}")
-
-
-def _remove_path(files: Any, path: str) -> None:
-    with suppress(OSError):  # on a shared disk, the first ranks of all nodes try
-        files.rm(path, recursive=True)
+        remove_folder(files, f"{root}/{name}")

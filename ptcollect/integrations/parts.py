@@ -1,9 +1,8 @@
-"""Loads a handle's state from the per-rank files (parts) in a framework's checkpoint folder."""
+"""Saves and loads a handle's state as per-rank files (parts) in a framework's checkpoint folder."""
 
 from __future__ import annotations
 
 import warnings
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -18,14 +17,10 @@ from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slices import count_saved_twins
 from ptcollect.foundation.state.slots import Slot, merge_parts
 from ptcollect.integrations.moved_parts import Disk, assign_saved_ranks, describe_disk, move_entries
-from ptcollect.integrations.part_files import DRAFT_SUFFIX, PartKey, list_parts, open_folder, save_part
+from ptcollect.integrations.part_files import SAVE_KEY, Part, PartKey, SaveRecord, list_parts, open_folder
 from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
-__all__ = ["gather_objects", "load_parts", "save_part"]
-
 T = TypeVar("T")
-
-_FRAMEWORK_FILES = ("model*.safetensors", "pytorch_model*", "optimizer*", "random_states_*")  # of accelerate
 
 
 class _Report(NamedTuple):
@@ -38,7 +33,8 @@ class _Report(NamedTuple):
     is_distributed: bool = False
     """Whether it is a folder of torch.distributed.checkpoint, as formats 1 and 2 had."""
     missing: str = ""
-    """A part that this rank takes over because the world has shrunk, and has not found."""
+    """A part that this rank takes over, and has not found."""
+    has_shrunk: bool = False
     has_others: bool = False
     """Whether it has read a part of any rank but the first."""
 
@@ -51,37 +47,64 @@ def gather_objects(value: T) -> list[T]:
     return values
 
 
-def load_parts(handle: Attachment, folder: str | Path, load: Callable[[State], None] | None = None) -> bool:
-    """Load what `save_part` wrote, and return whether any rank has found something. All ranks must call this.
+def save_part(handle: Attachment, folder: str | Path, record: SaveRecord | None = None) -> None:
+    """Write this rank's present state into `folder`."""
+    Part(handle, record or SaveRecord()).write(folder)
 
-    `load` takes the place of ``handle.load_state_dict``.
+
+def find_parts(handle: Attachment, folder: str | Path, record: SaveRecord | None) -> bool:
+    """Return whether `folder` has a part of the save of `record` for this rank. It sends nothing."""
+    _, report = _read_parts(handle, folder, handle.slot, record)
+    return bool(report.steps or report.error)
+
+
+def load_parts(
+    handle: Attachment,
+    folder: str | Path,
+    record: SaveRecord | None = None,
+    load: Callable[[State], None] | None = None,
+    *,
+    may_lack_parts: bool = False,
+) -> bool:
+    """Load the parts of one save, and return whether any rank has found something. All ranks must call this.
+
+    Args:
+        handle: the handle that resumes.
+        folder: where the parts are.
+        record: the save that the framework's files name, the same on all ranks; None accepts the parts of any.
+        load: takes the place of ``handle.load_state_dict``.
+        may_lack_parts: whether the user has chosen to resume without some that were saved.
 
     Raises:
         PipelineError: on all ranks, if a part is missing, truncated or of another step; it names the file.
     """
     load = load or handle.load_state_dict
-    state, report = _read_parts(handle, folder, handle.slot)
+    state, report = _read_parts(handle, folder, handle.slot, record)
     reports = gather_objects(report)
+    needed_save = record if record and record.run and not may_lack_parts else None
     if any(each.steps or each.error for each in reports):
         if not all(each.steps for each in reports):
-            state, reports = _read_moved_parts(handle, folder) or (state, reports)
-        _check_reports(handle, reports, folder)
+            state, reports = _read_moved_parts(handle, folder, record) or (state, reports)
+        _check_files(handle, reports, folder, needed_save)
+        _check_steps(handle, reports)
         load(state)
-    elif any(each.is_distributed for each in reports):
+    elif not needed_save and any(each.is_distributed for each in reports):
         _load_distributed(handle, folder, load)
     else:
         return False
     return True
 
 
-def _read_moved_parts(handle: Attachment, folder: str | Path) -> tuple[State, list[_Report]] | None:
+def _read_moved_parts(
+    handle: Attachment, folder: str | Path, record: SaveRecord | None
+) -> tuple[State, list[_Report]] | None:
     """Read a part on this rank's disk as its own, if nodes have swapped their ranks. All ranks must call this."""
     own = describe_disk(handle, list_parts(*open_folder(folder)))
     disks: list[Disk] = gather_objects(own)
     if (saved_ranks := assign_saved_ranks(disks)) is None:
         return None
     saved_rank = saved_ranks[disks.index(own)]
-    state, report = _read_parts(handle, folder, own.slot._replace(rank=saved_rank))
+    state, report = _read_parts(handle, folder, own.slot._replace(rank=saved_rank), record)
     return move_entries(state, saved_rank, own.slot.rank), gather_objects(report)
 
 
@@ -110,9 +133,12 @@ def _list_needed_twins(handle: Attachment, part: State) -> range:
     return range(0 if is_sliced_alike else twins)
 
 
-def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[State, _Report]:
+def _read_parts(
+    handle: Attachment, folder: str | Path, slot: Slot, record: SaveRecord | None, stale: tuple[PartKey, ...] = ()
+) -> tuple[State, _Report]:
+    """Read the parts that the rank of `slot` loads. The `stale` ones are known to belong to another save."""
     files, root = open_folder(folder)
-    found, parts = list_parts(files, root), {}
+    found, parts = [key for key in list_parts(files, root) if key not in stale], {}
     chosen, steps = _choose_parts(found, slot), {}
     unread = list(chosen)
     while unread:
@@ -124,10 +150,10 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
         except Exception as error:  # a truncated file can raise almost anything
             cause = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
             return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
-        steps[path] = _read_part_step(parts[path])
-        if isinstance(folder, Path) and _is_outdated(handle, Path(path), steps[path]):
-            problem = f"a save was interrupted before it could replace {path}; resume from an earlier checkpoint"
-            return {}, _Report(slot.group, {}, f"{problem}. If this one is whole, delete {path}{DRAFT_SUFFIX}")
+        if not _belongs_to_save(key, parts[path].pop(SAVE_KEY, ("", 0)), record):
+            parts.clear()
+            return _read_parts(handle, folder, slot, record, (*stale, key))
+        steps[path] = read_step(parts[path].get("replicas", parts[path]))
         if key == chosen[0]:
             others = [group for group in _list_needed_twins(handle, parts[path]) if group != key.group]
             unread += [
@@ -136,54 +162,48 @@ def _read_parts(handle: Attachment, folder: str | Path, slot: Slot) -> tuple[Sta
         elif key not in chosen:
             parts[path] = {"pipeline": parts[path].get("pipeline", {})}
     needed = [key._replace(rank=rank) for key in chosen[:1] for rank in range(slot.rank, key.ranks, slot.ranks)]
-    missing = [f"{root}/{key.name}" for key in needed if key not in chosen and key.ranks > slot.ranks]
-    has_others = any(rank for _, rank, _ in chosen)
-    report = _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"), next(iter(missing), ""), has_others)
+    missing = next((f"{root}/{key.name}" for key in needed if key not in chosen), "")
+    has_shrunk = any(key.ranks > slot.ranks for key in chosen[:1])
+    has_others = any(key.rank for key in chosen)
+    report = _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"), missing, has_shrunk, has_others)
     return merge_parts(parts.values()), report
 
 
-def _read_part_step(part: State) -> int | None:
-    return read_step(part.get("replicas", part))
+def _belongs_to_save(key: PartKey, save: tuple[str, int], record: SaveRecord | None) -> bool:
+    if record is None:
+        return True
+    run, step = save
+    is_first = key.group == key.rank == 0  # the others may have skipped steps, which `_check_steps` judges
+    return run == record.run and (step == record.step or not is_first)
 
 
-def _is_outdated(handle: Attachment, part: Path, step: int | None) -> bool:
-    """Return whether a save began to overwrite the checkpoint, and ended before its draft replaced `part`."""
-    draft = part.with_name(part.name + DRAFT_SUFFIX)
-    if not zipfile.is_zipfile(draft):  # the framework begins only after the draft is whole
-        return False
-    times = [path.stat().st_mtime_ns for pattern in _FRAMEWORK_FILES for path in part.parent.parent.glob(pattern)]
-    if max(times, default=0) < draft.stat().st_mtime_ns:
-        return False
-    with draft.open("rb") as file:  # a mirror may have kept the draft of a save that has ended
-        draft_step = _read_part_step(load_restricted(file, lambda: handle.state_dict(gather=False)))
-    return (draft_step or 0) > (step or 0)
-
-
-def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
+def _check_files(handle: Attachment, reports: list[_Report], folder: str | Path, save: SaveRecord | None) -> None:
+    """Raise if a rank cannot read a part, or lacks one. Without a `save`, it is not known which were written."""
     if error := next((report.error for report in reports if report.error), ""):
         raise PipelineError(error)
-    first: dict[int, tuple[str, int | None]] = {}
-    may_differ = handle.pipeline.works_on == "parameters" and _are_replicas_whole(reports)
     for rank, report in enumerate(reports):
         if not report.steps:
-            missing = PartKey(report.group, 0, handle.slot.ranks).name
             raise PipelineError(
                 f"rank {rank} finds no state file of {handle!r} in {folder}, but other ranks do; copy that rank's file "
-                f"or {missing} there, or delete the folder on all machines for a fresh state"
+                "there"
             )
-        if report.missing and any(each.has_others for each in reports if each.group == report.group):
-            raise PipelineError(
-                f"rank {rank} needs {report.missing} to resume on fewer ranks; copy it to that rank's disk. If it is "
-                "lost, put the first rank's state file on all disks and delete the other ranks' files, to resume from "
-                "the first rank's state"
-            )
+        has_others = any(each.has_others for each in reports if each.group == report.group)
+        if report.missing and report.has_shrunk and has_others:
+            raise PipelineError(f"rank {rank} needs {report.missing} to resume on fewer ranks; copy it to its disk")
+        if report.missing and save and (save.is_joint or has_others):
+            raise PipelineError(f"rank {rank} needs {report.missing}, as that save wrote it; copy it to its disk")
+
+
+def _check_steps(handle: Attachment, reports: list[_Report]) -> None:
+    first: dict[int, tuple[str, int | None]] = {}
+    may_differ = handle.pipeline.works_on == "parameters" and _are_replicas_whole(reports)
+    for report in reports:
         for path, step in report.steps.items():
             other, expected = first.setdefault(report.group, (path, step))
             if step != expected and not (may_differ and are_in_one_round(handle.pipeline, (step or 0, expected or 0))):
                 raise PipelineError(
                     f"{path} was saved at step {step}, but {other} was saved at step {expected}; resume from a "
-                    "checkpoint that all ranks completed, or delete all state files except the first rank's to "
-                    "resume from that rank's state"
+                    "checkpoint that all ranks completed"
                 )
 
 
@@ -211,6 +231,6 @@ def _load_distributed(handle: Attachment, folder: str | Path, load_state: Callab
             cause, _ = next(iter(error.failures.values()))
             raise PipelineError(
                 f"cannot load {folder} into {handle!r} ({cause}); resume with the pipeline that saved it, on a shared "
-                "file system, or delete the folder for a fresh state"
+                "file system"
             ) from error
     load_state(state["sync"])

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import torch
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.state.replicas import list_saved_weights
-from ptcollect.integrations.part_files import SUBFOLDER, list_parts, open_folder
-from ptcollect.integrations.parts import gather_objects, load_parts
+from ptcollect.integrations.part_files import SaveRecord
+from ptcollect.integrations.parts import find_parts, gather_objects, load_parts
 from ptcollect.integrations.settings import Settings
-from ptcollect.integrations.weight_samples import choose_names, lies_outside, sample_weights
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
@@ -25,57 +25,48 @@ def has_state(pipeline: Pipeline) -> bool:
     return pipeline.stateful or runs_on_weights(pipeline)
 
 
-def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDER) -> None:
-    """Load the state from a framework's checkpoint folder, if it has one. All ranks must call this."""
-    folder = Path(checkpoint, subfolder)
-    load = partial(load_state, handle, how_to_skip=_advise_deletion(folder))
-    if load_parts(handle, folder, load):
-        return
-    single_file = Path(checkpoint, "ptcollect.pt")  # written by the callback that earlier manuals showed
-    if single_file.exists():
-        load(torch.load(single_file, map_location="cpu", weights_only=True))
-    else:
-        report_fresh_state(handle, checkpoint)
+def resume(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
+    """Load the state in `folder`, inside a framework's checkpoint, if it is that of `record`. All ranks call this."""
+    waiver = _name_waiver(handle, folder, record)
+    may_lack_parts = waiver is None or any(gather_objects(waiver.exists()))
+    how_to_skip = f"delete the folder {folder} on all machines"
+    if not may_lack_parts:
+        how_to_skip += f", and create the empty file {waiver}"
+    load = partial(load_state, handle)
+    single_file = folder.with_name("ptcollect.pt")  # written by the callback that earlier manuals showed
+    with add_advice(f"{how_to_skip}. To resume with the first rank's state, leave only its file in that folder"):
+        if load_parts(handle, folder, record, load, may_lack_parts=may_lack_parts):
+            return
+        if not may_lack_parts:
+            raise PipelineError(
+                f"the checkpoint was saved with the state of a pipeline, but {folder} has no file of that save; copy "
+                "that folder together with the checkpoint"
+            )
+        if single_file.exists():
+            load(torch.load(single_file, map_location="cpu", weights_only=True))
+            return
+    report_fresh_state(handle, folder.parent)
 
 
-def refuse_saved_state(handle: Attachment, checkpoint: str | Path, subfolder: str) -> None:
+def refuse_saved_state(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
     """Raise a PipelineError if a checkpoint has a state, which the stateless `handle` would drop. It sends nothing."""
-    folder = Path(checkpoint, subfolder)
-    if list_parts(*open_folder(folder)):
+    if find_parts(handle, folder, record):
         raise PipelineError(
-            f"the state does not belong to {handle.pipeline!r}, which has none. To switch pipelines, "
-            f"{_advise_deletion(folder)}"
+            f"the state does not belong to {handle.pipeline!r}, which has none. To switch pipelines, delete the folder "
+            f"{folder} on all machines"
         )
 
 
-def load_state(handle: Attachment, state: State, *, how_to_skip: str, is_alone: bool = False) -> None:
-    """Load `state`, but keep the settings that the user has changed. Unless `is_alone`, all ranks must call this.
-
-    Args:
-        handle: the handle that resumes.
-        state: what its ``state_dict`` returned.
-        how_to_skip: what the user must do to resume without `state`.
-        is_alone: whether this rank trains without the other ranks of the world.
-    """
+def load_state(handle: Attachment, state: State, *, is_alone: bool = False) -> None:
+    """Load `state`, but keep the settings that the user has changed. Unless `is_alone`, all ranks must call this."""
     if not runs_on_weights(handle.pipeline):
-        _load_with_advice(handle, state, how_to_skip)
+        handle.load_state_dict(state)
         return
     optimizers, schedulers = handle._arguments.optimizers, handle._list_schedulers()
-    settings, names = Settings(optimizers, schedulers), choose_names(handle._claim.parameters)
-    loaded_sample = sample_weights(handle._claim.parameters, names)
-    _load_with_advice(handle, state, how_to_skip)
-
-    samples = [sample_weights(weights, names) for weights in list_saved_weights(state.get("replicas", {}))]
-    own = Settings(optimizers, schedulers).texts, samples
-    by_rank = [own] if is_alone else gather_objects(own)
-    settings.restore_edits(texts for texts, _ in by_rank)
-    if lies_outside(loaded_sample, [sample for _, each in by_rank for sample in each]):
-        warn_caller(
-            f"ptcollect: the checkpoint's model is not the one that the state of {handle!r} was saved with, and that "
-            f"state has replaced its weights. If a later save or an edit has changed the model, stop, and "
-            f"{how_to_skip}. This is harmless if your code saves other weights than it trains, such as an EMA",
-            RuntimeWarning,
-        )
+    settings = Settings(optimizers, schedulers)
+    handle.load_state_dict(state)
+    saved = Settings(optimizers, schedulers).texts
+    settings.restore_edits([saved] if is_alone else gather_objects(saved))
 
 
 def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
@@ -86,13 +77,18 @@ def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
         )
 
 
-def _load_with_advice(handle: Attachment, state: State, how_to_skip: str) -> None:
+@contextmanager
+def add_advice(how_to_skip: str) -> Iterator[None]:
+    """Add to a PipelineError of the block what the user must do to resume without the state."""
     try:
-        handle.load_state_dict(state)
+        yield
     except PipelineError as error:
         error.args = (f"{error}. To resume with a fresh state, as for another pipeline, {how_to_skip}",)
         raise
 
 
-def _advise_deletion(folder: Path) -> str:
-    return f"delete the folder {folder} on all machines"
+def _name_waiver(handle: Attachment, folder: Path, record: SaveRecord | None) -> Path | None:
+    """Return the file with which a user gives up the missing state of one save; None if no state is required."""
+    if record is None or not record.run or not has_state(handle.pipeline):
+        return None
+    return folder.with_name(f"{folder.name}-skip-{record.run[:8]}-{record.step}")

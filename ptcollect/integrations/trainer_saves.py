@@ -14,7 +14,7 @@ After a scheduled save the ranks wait once more, so that ``on_save`` finds the w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -23,9 +23,28 @@ from transformers import Trainer
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.torch_internals.methods import wrap_method
-from ptcollect.integrations.part_files import SUBFOLDER, commit_draft, remove_parts, save_part, write_draft
+from ptcollect.integrations.part_files import SUBFOLDER, Part, SaveRecord, remove_parts
+from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state
-from ptcollect.integrations.trainer_checkpoints import place_marker, remove_markers
+from ptcollect.integrations.trainer_checkpoints import names_run, place_marker, remove_marker
+
+# The record is in this entry of the Trainer's state, which every save rebuilds. A run without ptcollect would copy any
+# other entry into its own checkpoints.
+_CONTROL = "TrainerControl"
+
+
+def read_record(state: Any) -> SaveRecord:
+    """Return the record of the checkpoint from which the Trainer has loaded its `state`."""
+    record = SaveRecord(**state.stateful_callbacks.get(_CONTROL, {}).get(SUBFOLDER, {}))
+    return record if record.step == state.global_step else SaveRecord()  # a subclass may not rebuild the entry
+
+
+def note_record(state: Any, record: SaveRecord | None) -> None:
+    """Put `record` into the Trainer's `state`, or remove the one that is there."""
+    if record is None:
+        state.stateful_callbacks.get(_CONTROL, {}).pop(SUBFOLDER, None)
+    else:
+        state.stateful_callbacks.setdefault(_CONTROL, {})[SUBFOLDER] = record._asdict()
 
 
 class TrainerSave:
@@ -35,31 +54,20 @@ class TrainerSave:
         handle: the attached pipeline.
         trainer: the Trainer that saves.
         folder: where the Trainer's own method would save.
-        old_markers: those that earlier runs have left, perhaps under another rank or world size.
-        is_scheduled: whether the Trainer's schedule has made all ranks save.
+        record: identifies the save, which is joint if the Trainer's schedule has made all ranks save.
         is_requested: whether the training loop saves because ``control.should_save`` is set on this rank.
     """
 
-    def __init__(
-        self,
-        handle: Attachment,
-        trainer: Any,
-        folder: Path,
-        old_markers: Collection[Path],
-        *,
-        is_scheduled: bool,
-        is_requested: bool,
-    ) -> None:
-        self._handle, self._trainer, self._folder = handle, trainer, folder
+    def __init__(self, handle: Attachment, trainer: Any, folder: Path, record: SaveRecord, is_requested: bool) -> None:
+        self._trainer, self._folder, self._record = trainer, folder, record
         # Read once, because a subclass may change the arguments during the save, also on one rank alone.
         args = trainer.args
-        self._rank, self._writes_weights = args.process_index, args.should_save
-        self._is_model_only = args.save_only_model
+        self._writes_weights, self._is_model_only = args.should_save, args.save_only_model
         self._deletes_on_each_node = bool(args.save_total_limit and args.save_on_each_node)
-        self._old_markers = old_markers if self._writes_weights else ()
-        self._is_scheduled, self._is_joint, self._is_requested = is_scheduled, is_scheduled, is_requested
-        self._has_part = has_state(handle.pipeline) and not self._is_model_only
-        self._draft: str | None = None
+        self._is_scheduled, self._is_joint, self._is_requested = record.is_joint, record.is_joint, is_requested
+        self._has_state = has_state(handle.pipeline)
+        has_part = self._has_state and not self._is_model_only
+        self._part = Part(handle, record) if has_part else None
         self._filled_folders: set[Path] = set()
         self._barriers, self._has_last_file = 0, False
 
@@ -78,27 +86,24 @@ class TrainerSave:
         if self._is_model_only and not self._writes_weights:  # this rank writes nothing, and may have no disk
             save()
             return
-        place_marker(self._folder, self._rank)
-        if self._has_part:  # now, because a subclass may swap other weights in
-            self._draft = write_draft(self._handle, self._folder.parent, f"_{SUBFOLDER}-")
+        self._note_record()
         with ExitStack() as undo:
             undo.callback(wrap_method(trainer, "store_flos", self._note_collective))
             undo.callback(wrap_method(trainer, "save_model", self._save_weights))
             undo.callback(wrap_method(trainer, "_save_rng_state", self._save_rank_files))
             undo.callback(wrap_method(trainer.state, "save_to_json", self._save_last_file))
             save()
-        # A subclass may have left out either step, or caught an error.
-        if not self._filled_folders:
+        # A subclass may have left out these steps, or caught an error.
+        if self._part is not None and not self._filled_folders and names_run(self._folder, self._record.run):
             self._add_part(self._folder)
-        self._remove_markers()
         self._wait(self._count_barriers())
 
     def _end_save(self) -> None:
         if not self._is_scheduled:
             return
         self._trainer.accelerator.wait_for_everyone()
-        if has_state(self._handle.pipeline):  # `_has_part` may differ by rank
-            if self._folder.is_dir():  # a subclass that has staged it may have copied only the Trainer's files
+        if self._has_state:
+            if self._filled_folders and self._folder.is_dir():  # a subclass may have staged it without subfolders
                 self._add_part(self._folder)
             self._trainer.accelerator.wait_for_everyone()
 
@@ -111,45 +116,41 @@ class TrainerSave:
         result = save_model(*args, **kwargs)
         output_dir = args[0] if args else kwargs.get("output_dir")
         if output_dir and Path(output_dir) == self._folder:
+            if self._writes_weights:
+                place_marker(self._folder)
             self._add_part(self._folder)
         return result
 
     def _save_rank_files(self, save_rng_state: Callable[..., Any], output_dir: str, *args: Any, **kwargs: Any) -> Any:
         self._add_part(Path(output_dir))
         result = save_rng_state(output_dir, *args, **kwargs)
-        if self._writes_weights:
-            self._wait(min(self._count_barriers(), 1))
-        else:
-            self._remove_markers()
-            self._wait(self._count_barriers())
+        barriers = self._count_barriers()
+        self._wait(min(barriers, 1) if self._writes_weights else barriers)
         return result
 
     def _save_last_file(self, save_to_json: Callable[[str], None], json_path: str) -> None:
         folder = Path(json_path).parent
         is_checkpoint = self._writes_weights and folder.name.endswith(self._folder.name)
-        if is_checkpoint and not self._has_part:
+        if is_checkpoint and self._part is None:
             remove_parts(folder / SUBFOLDER)  # the weights that they belong to have just been replaced
         elif is_checkpoint and not self._filled_folders:
             self._add_part(folder)
+        self._note_record()
         save_to_json(json_path)
         if is_checkpoint:
             self._has_last_file = True
-            self._remove_markers()
+            remove_marker(folder)
         if is_checkpoint and self._barriers:  # without a first barrier, the other ranks are not waiting here
             self._wait(self._count_barriers())
 
-    def _add_part(self, folder: Path) -> None:
-        if not self._has_part or folder in self._filled_folders:
-            return
-        self._filled_folders.add(folder)
-        draft, self._draft = self._draft, None
-        if draft is None or not Path(draft).exists():  # a second folder, or a signal handler's save has taken it
-            save_part(self._handle, folder / SUBFOLDER)
-        else:
-            commit_draft(draft, self._handle.slot, folder / SUBFOLDER)
+    def _note_record(self) -> None:
+        record = None if self._part is None else self._record._replace(is_joint=self._is_joint)
+        note_record(self._trainer.state, record)
 
-    def _remove_markers(self) -> None:
-        remove_markers(self._folder, self._rank, self._old_markers)
+    def _add_part(self, folder: Path) -> None:
+        if self._part is not None and folder not in self._filled_folders:
+            self._filled_folders.add(folder)
+            self._part.write(folder / SUBFOLDER)
 
     def _count_barriers(self) -> int:
         """Return how often all ranks wait in this save."""
@@ -162,6 +163,17 @@ class TrainerSave:
         while self._barriers < barriers:
             self._barriers += 1
             self._trainer.accelerator.wait_for_everyone()
+            if self._barriers == 1 and self._has_state:
+                self._add_skipped_parts()
+
+    def _add_skipped_parts(self) -> None:
+        """Add the parts of the ranks on which a subclass has left out the save, unless it has done so on all."""
+        have_parts = gather_objects(bool(self._filled_folders))
+        if all(have_parts) or not any(have_parts):
+            return
+        if not self._filled_folders:
+            self._add_part(self._folder)
+        self._trainer.accelerator.wait_for_everyone()
 
 
 def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
@@ -177,15 +189,15 @@ def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
             raise
 
 
-def save_weights_on_each_node(trainer: Any) -> None:
+def save_weights_on_each_node(trainer: Any, hooks: ExitStack) -> None:
     """Make ``save_on_each_node`` apply to the weights, also after training; transformers 5.27 writes them on rank 0."""
 
-    def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def save(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as undo:
             for module in trainer.model.modules():  # it may be inside a PEFT model
                 if hasattr(module, "should_save_on_this_rank"):
                     undo.callback(wrap_method(module, "should_save_on_this_rank", lambda _, is_main: is_main))
-            method(*args, **kwargs)
+            return method(*args, **kwargs)
 
-    if trainer.args.save_on_each_node and "_save" not in vars(trainer):
-        wrap_method(trainer, "_save", save)
+    if trainer.args.save_on_each_node:
+        hooks.callback(wrap_method(trainer, "save_model", save))

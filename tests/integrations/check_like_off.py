@@ -113,6 +113,27 @@ def trainer_signal_handler_saves_within_a_step_and_exits(sync):
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def trainer_callback_saves_within_a_step(sync):
+    def save(step, _):
+        if step == 2:
+            trainer._save_checkpoint(trainer.model, None)
+            found.append(Path("out/checkpoint-2").exists())
+
+    trainer, found = make_trainer("out", sync, call_on("on_optimizer_step", save), save_strategy="no"), []
+    trainer.train()
+    return found
+
+
+def trainer_subclass_skips_saves(sync):
+    return run_trainer(sync, trainer_class=Selective, save_steps=2, save_total_limit=2)
+
+
+class Selective(transformers.Trainer):
+    def _save_checkpoint(self, model, trial):
+        if self.state.global_step in (2, 8):
+            super()._save_checkpoint(model, trial)
+
+
 def trainer_saves_after_an_interrupt_in_the_optimizer(sync):
     trainer = make_trainer("out", sync, save_strategy="no", save_total_limit=1)
     trainer.add_callback(call_on("on_pre_optimizer_step", lambda step, _: step == 2 and signal.raise_signal(2)))
@@ -364,8 +385,6 @@ def observe(row, sync, folder, disks):
         result = ROWS[row](sync)
         dist.barrier()
         paths = [path for path in Path().rglob("*") if path.is_file() or path.name.startswith("checkpoint-")]
-    if "refused" in row:  # a save that has raised leaves its marker
-        paths = [path for path in paths if "incomplete" not in path.name]
     return result, sorted(paths)
 
 

@@ -43,7 +43,6 @@ from tests.integrations.trainer_runs import call_on, get_handle, make_trainer, t
 from tests.support.ranks import in_turn
 
 DILOCO = PIPELINES["diloco"]
-OTHER_MODEL = "the checkpoint's model is not the one"
 
 
 # The Trainer --------------------------------------------------------------------------------------------------------
@@ -67,9 +66,7 @@ def check_a_subclass_that_saves_other_weights_resumes_exactly(folder):
             torch._foreach_mul_(list(model.parameters()), 2.0)
 
     train(make_trainer(folder, "diloco", trainer_class=SavesHalves))
-    with record_warnings(f"{OTHER_MODEL}.* This is harmless if your code saves other weights") as caught:
-        resumed = train(make_trainer(folder, "diloco"), folder / "checkpoint-4")
-    assert len(caught) == 1
+    resumed = train(make_trainer(folder, "diloco"), folder / "checkpoint-4")
     assert torch.equal(resumed, train_uninterrupted("diloco"))
 
 
@@ -150,7 +147,7 @@ def check_every_rank_finds_all_files_when_a_save_has_ended(folder, slow_rank, is
     assert seen == [sorted((folder / "checkpoint-4").iterdir())]
 
 
-@cases(pipeline=("sqrt8", "int8"))
+@cases(pipeline=PIPELINES)
 def check_a_callbacks_save_within_a_step_keeps_the_previous_checkpoint(folder, pipeline):
     trainer = make_trainer(folder, pipeline)
     save = call_on("on_optimizer_step", lambda step, _: step == 4 and trainer._save_checkpoint(trainer.model, None))
@@ -214,23 +211,36 @@ def check_a_wrapper_of_get_last_checkpoint_still_skips_an_interrupted_save(folde
         assert torch.equal(train(trainer, True), expected)
 
 
-@cases(limit=(None, 1))
-def check_a_marker_of_another_rank_ends_with_the_next_save_on_its_disk(folder, limit):
-    with use_disks(folder, "separate"):
-        Path("out").mkdir()
-        Path(f"out/_checkpoint-8.incomplete-{1 - rank()}").touch()
-        train(make_trainer("out", "sqrt8", save_on_each_node=True, save_total_limit=limit))
-        assert find_checkpoint("out") == "out/checkpoint-8"
+def check_a_marker_that_a_mirror_has_kept_is_ignored(folder):
+    class Mirrored(transformers.Trainer):
+        def _save_optimizer_and_scheduler(self, output_dir):
+            if rank() == 0:
+                shutil.copytree(output_dir, folder / "mirror/checkpoint-4", dirs_exist_ok=True)
+            super()._save_optimizer_and_scheduler(output_dir)
 
-
-@cases(file=("optimizer.pt", "model.safetensors", None))
-def check_an_interrupted_overwrite_is_skipped_in_a_copy_without_times(folder, file):
-    train(make_trainer(folder, "sqrt8"))
+    train(make_trainer(folder, "sqrt8", max_steps=4))
+    train(make_trainer(folder, "sqrt8", max_steps=4, trainer_class=Mirrored, logging_strategy="steps", logging_steps=1))
+    assert find_checkpoint(folder / "mirror") is None
     if rank() == 0:
-        (folder / "_checkpoint-8.incomplete-0").touch()
-        for path in (folder / "checkpoint-8").iterdir():
-            path.write_bytes(path.read_bytes()[: -9 if path.name == file else None])
+        shutil.copytree(folder / "checkpoint-4", folder / "mirror/checkpoint-4", dirs_exist_ok=True)
+    assert find_checkpoint(folder / "mirror") == str(folder / "mirror/checkpoint-4")
+
+
+@cases(file=("optimizer.pt", "model.safetensors", "rng_state_1.pth", "group0-rank1-of-2.pt", None))
+def check_a_checkpoint_with_a_truncated_file_is_skipped(folder, file):
+    train(make_trainer(folder, "int8"))
+    if rank() == 0 and file:
+        (path := next(folder.glob(f"checkpoint-8/**/{file}"))).write_bytes(path.read_bytes()[:-9])
     assert find_checkpoint(folder) == str(folder / ("checkpoint-4" if file else "checkpoint-8"))
+
+
+def check_a_second_save_that_fails_before_it_writes_keeps_the_checkpoint(folder):
+    trainer = make_trainer(folder, "int8")
+    train(trainer)
+    failure = mock.patch.object(trainer, "save_model", side_effect=RuntimeError("the device is lost"))
+    with failure, pytest.raises(RuntimeError, match="the device is lost"):
+        trainer._save_checkpoint(trainer.model, None)
+    assert find_checkpoint(folder) == str(folder / "checkpoint-8")
 
 
 def check_without_a_best_checkpoint_training_ends_with_the_average(folder):
@@ -431,14 +441,6 @@ def save_run(pipeline, folder, steps):
     return run
 
 
-def check_old_state_beside_newer_weights_is_reported(folder):
-    save_run("diloco", folder, 4)
-    save_run("off", folder, 9)
-    with record_warnings(f"{OTHER_MODEL}.* delete the folder {folder}/ptcollect on all machines") as caught:
-        Run("diloco").accelerator.load_state(str(folder))
-    assert len(caught) == 1
-
-
 def check_a_stateless_save_removes_the_old_state(folder):
     save_run("diloco", folder, 4)
     with pytest.raises(pc.PipelineError, match=f"To switch pipelines, delete the folder {folder}/ptcollect"):
@@ -498,29 +500,22 @@ def check_a_draft_that_a_mirror_has_kept_is_ignored(folder, draft):
     assert torch.equal(resumed.train(4, 8), expected)
 
 
-@cases(second=("sqrt8", "int8"))
-def check_two_handles_on_one_model_resume_exactly(folder, second):
+@cases(second=("sqrt8", "int8"), registers=(False, True))
+def check_two_handles_on_one_model_resume_exactly(folder, second, registers):
     alone = [dist.new_group([each]) for each in range(2)][rank()]
 
-    def build(registers):
+    def build():
         run = Run("diloco")
         pc.integrations.accelerate.attach(second, run.accelerator, run.model, group=alone)
         if registers:
             run.accelerator.register_for_checkpointing(run.handle)
         return run
 
-    if second == "int8":
-        run = build(registers=False)
-        with record_warnings("a checkpoint holds the state of one handle") as caught:
-            run.accelerator.save_state(str(folder / "partial"))
-            dist.barrier()
-            run.accelerator.load_state(str(folder / "partial"))
-        assert ["lacks that of attach" in str(each) and "diloco" in str(each) for each in caught] == [True, True]
-    run = build(registers=second == "int8")
+    run = build()
     assert not is_replicated(run.train(0, 4))
     run.accelerator.save_state(str(folder))
     dist.barrier()
-    resumed = build(registers=second == "int8")
+    resumed = build()
     resumed.accelerator.load_state(str(folder))
     assert torch.equal(resumed.train(4, 8), run.train(4, 8))
 

@@ -107,7 +107,10 @@ def check_a_damaged_part_raises_on_all_ranks(folder, pipeline, damaged):
     damages = [
         (intact[: len(intact) // 2], f"cannot read {path}"),
         (b"", f"cannot read {path}"),
-        ((folder / "checkpoint-8" / name).read_bytes(), f"{path} was saved at step 8"),
+        (
+            (folder / "checkpoint-8" / name).read_bytes(),
+            f"{path} was saved at step 8" if damaged else "rank 0 finds no",
+        ),
     ]
     for content, message in damages:
         dist.barrier()

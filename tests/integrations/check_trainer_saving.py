@@ -39,9 +39,11 @@ def interrupt_stage(patch, trainer, stage):
     complete. Failing at either stage leaves a truncated file.
     """
 
-    def write_half_a_part(state, file):
+    def write_half_a_part(state, file, save=torch.save):
+        if isinstance(file, str):  # one of the Trainer's files
+            return save(state, file)
         file.write(b"PK")
-        interrupt()
+        return interrupt()
 
     def write_half_the_state(path):
         Path(path).write_text("{")
