@@ -54,13 +54,17 @@ class AcceleratorSaves:
             return save(folder, *args, **kwargs)
         actions, records = self._actions, self._records
         self.clear()
-        for action in actions:
+        # An interrupted overwrite must not look whole: the first rank's part contradicts the old record while the
+        # weights are replaced, and any other rank's old part contradicts the first's until its own files are written.
+        for action in actions if rank == 0 else ():
             action()
-        if not records:
-            return save(folder, *args, **kwargs)
         # Under another name at first, because a file without its records would be that of a save without state.
-        result = save(folder, *states, loaders, f"{rank}.draft", *args[5:], **kwargs)
-        _add_records(_name_file(folder, f"{rank}.draft"), _name_file(folder, rank), records)
+        name = f"{rank}.draft" if records else rank
+        result = save(folder, *states, loaders, name, *args[5:], **kwargs)
+        if records:
+            _add_records(_name_file(folder, name), _name_file(folder, rank), records)
+        for action in actions if rank > 0 else ():
+            action()
         return result
 
 
@@ -82,8 +86,8 @@ def _add_records(draft: Path, path: Path, records: Records) -> None:
     with zipfile.ZipFile(content, "a") as archive:
         archive.comment = json.dumps({name: record._asdict() for name, record in records.items()}).encode()
     files, target = open_folder(path)
-    write_whole_file(files, target, lambda file: file.write(content.getvalue()))
     remove_file(files, str(draft))
+    write_whole_file(files, target, lambda file: file.write(content.getvalue()))
 
 
 def _read_comment(path: Path) -> Records:

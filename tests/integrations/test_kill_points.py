@@ -206,7 +206,7 @@ def sweep(folder, name, pipeline, kind, rank):
         results = launch(work, job, resumes=True)
         # An overwritten folder is also lost without ptcollect, which then resumes from a mix of two steps.
         is_refused = name.endswith("one_folder") and all(isinstance(x, str) for x in results)
-        outcome = "resumed" if are_equal(results, expected) else "refused" if is_refused else f"wrong: {results}"
+        outcome = "resumed" if are_equal(results, expected) else "refused" if is_refused else f"wrong: {results!s:.300}"
         outcomes.append(((work / "fault.txt").read_text(), outcome))
 
 
