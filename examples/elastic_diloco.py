@@ -8,6 +8,8 @@ Needs ``pip install '.[elastic]'``. In three terminals:
 
 The second and the third average what they have learnt every 3 seconds. End one with Ctrl-C: the other trains on. Start
 it again, without ``--new``: it takes what the other has, and is in the next round.
+
+On another machine, a worker needs a copy of ``~/.config/ptcollect/token``; see docs/elastic.md.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with C
 os.environ.setdefault("RES_OPTIONS", "timeout:1")
 # Tensors here are tiny, and a second thread only waits: a QR of 6 x 2 took 0.02 ms on one, 3 ms on two busy cores.
 os.environ["OMP_NUM_THREADS"] = "1"
+os.environ["PTCOLLECT_TOKEN"] = "token of the tests"  # or `lighthouse` would create one in the user's home
 # The CPU suite forks after torch has looked for GPUs, and the frameworks would choose one by themselves.
 if os.environ.get("GPU_TESTS_ON") != "cuda":
     os.environ["CUDA_VISIBLE_DEVICES"] = "-1"

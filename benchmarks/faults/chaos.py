@@ -16,6 +16,7 @@ import functools
 import hashlib
 import json
 import os
+import secrets
 import signal
 import statistics
 import subprocess
@@ -25,6 +26,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +110,7 @@ def list_step_times(n: int) -> list[float]:
 
 # With rounds --------------------------------------------------------------------------------------------------------
 
+TOKEN = secrets.token_hex()  # the forked workers inherit it
 HOUSE = """
 import time
 from torchft.coordination import LighthouseServer
@@ -146,14 +149,15 @@ def train_with_rounds(
     optimizer_path = log.with_name(f"optimiser {who}.pt")  # a fresh optimizer would perturb all parameters at first
     if not new and optimizer_path.exists():
         training.optimiser.load_state_dict(torch.load(optimizer_path, weights_only=True))
-    crew = Watched(pc.lighthouse(address, name=str(who), host="127.0.0.1"), training, log_event)
+    connect = partial(pc.lighthouse, address, host="127.0.0.1", token=TOKEN)
+    crew = Watched(connect(name=str(who)), training, log_event)
     if mishap == "slow download":
         load = torch.load
         torch.load = lambda *args, **options: time.sleep(5 * every) or load(*args, **options)
     if mishap == "stranger":  # resumed from the wrong checkpoint, and then started again without it
         foreign = SYNC.init(training.model) | {"step": 10**6}
         try:
-            pc.rounds(SYNC, training.model, pc.lighthouse(address, name="stranger", host="127.0.0.1"), state=foreign)
+            pc.rounds(SYNC, training.model, connect(name="stranger"), state=foreign)
         except pc.PipelineError:
             log_event(event="refused")
     rounds = pc.rounds(SYNC, training.model, crew, every=every, new=new, log=lambda event: log_event(**event))

@@ -26,7 +26,7 @@ class Announcement:
     timeout: float
     store: str
     """Address of its TCPStore."""
-    origin: str
+    server: str
     """Address of its state server, without the secret."""
     nonce: str
     """The secret is derived from this nonce and the token."""
@@ -48,21 +48,21 @@ class Announcement:
         The lighthouse's status page does not show that field.
         """
         text = json.dumps(asdict(self))
-        return {"text": text, "signature": sign(token, text), "protected": bool(token and self.identity.since)}
+        # Without "protected", a joiner of release 0.13 or older would train alone instead of raising.
+        return {"text": text, "signature": sign(token, text), "protected": True}
 
 
-def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], dict[str, bool]]:
+def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], list[str]]:
     """Decode and verify the announcements of a quorum's `participants`.
 
-    Returns the announcements that are validly signed with `token`, and a dict of the rejected processes. The dict tells
-    for each process whether it is a member of an active, token-protected run.
+    Returns the announcements that are validly signed with `token`, and the names of the other processes.
     """
-    accepted, others = [], {}
+    accepted, strangers = [], []
     for participant in sorted(participants, key=lambda each: str(each.replica_id)):
         data = participant.data if isinstance(participant.data, dict) else {}
         fields = json.loads(data["text"]) if verify(str(data.get("signature")), token, data.get("text")) else {}
         if fields.get("name") == participant.replica_id and fields.keys() == Announcement.__annotations__.keys():
             accepted.append(Announcement(**fields))
         else:
-            others[participant.replica_id] = bool(data.get("protected"))
-    return accepted, others
+            strangers.append(participant.replica_id)
+    return accepted, strangers

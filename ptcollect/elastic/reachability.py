@@ -86,7 +86,7 @@ def find_refusals(present: Sequence[Announcement]) -> dict[str, str]:
 
 def _list_ports(peer: Announcement) -> list[tuple[str, str]]:
     """Return the addresses of `peer`, each with the HTTP path that identifies it, if any."""
-    state = urlsplit(peer.origin).netloc
+    state = urlsplit(peer.server).netloc
     ports = [(peer.store, ""), (state, build_probe_path(peer.nonce))]
     return [*ports, (peer.round_address, "")] if peer.round_address else ports
 

@@ -53,8 +53,8 @@ class StateServer:
     def __init__(
         self,
         host: str,
-        port: int = 0,
-        token: str = "",
+        port: int,
+        token: str,
         on_renew: Callable[[str], None] = lambda name: None,
         *,
         endpoint: ListenAddress | None = None,

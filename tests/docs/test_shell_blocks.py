@@ -9,6 +9,7 @@ from importlib.metadata import metadata
 
 import pytest
 
+from tests.elastic.test_guide import TWO_MACHINES
 from tests.support import ranks
 from tests.support.pages import PAGES, ROOT, read_blocks
 from tests.support.platforms import needs_posix
@@ -27,6 +28,7 @@ RUN_ELSEWHERE = {
     "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",
+    *(shlex.join(shlex.split(line, comments=True)) for line in TWO_MACHINES),  # in elastic/test_guide.py
     "torchrun --nproc-per-node 2 llama_factory.py job.yaml",  # these two in `make test-tools`
     "swift sft job.yaml --external_plugins swift_plugin.py --callbacks ptcollect",
     # These two with a tiny model, in test_finetune.py and `python -m benchmarks two_nodes`.

@@ -9,8 +9,7 @@ from tests.support.platforms import require_torchft
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    monkeypatch.delenv("PTCOLLECT_TOKEN", raising=False)
+def cluster():
     os.environ.setdefault("RUST_LOG", "error")
     server = require_torchft().LighthouseServer(
         "127.0.0.1:0", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=1000, quorum_tick_ms=20
@@ -20,3 +19,13 @@ def cluster(monkeypatch):
     for member in cluster.members:
         member.rounds.close()
     server.shutdown()
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """Return the empty home folder of a user who has set no token."""
+    for name in ("PTCOLLECT_TOKEN", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path))
+    return tmp_path

@@ -25,7 +25,7 @@ class Scripted:
         self.place = f"127.0.0.1:{os.environ['MASTER_PORT']}"
         store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
         self.test, self.store = test, dist.PrefixStore(test, store)  # the store stays for the next test
-        self.server = StateServer("127.0.0.1")
+        self.server = StateServer("127.0.0.1", 0, "sesame")
 
     def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
         epoch, names = self.epoch, self.members[self.epoch]

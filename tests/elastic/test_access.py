@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import socket
+import subprocess
+import sys
+import tempfile
 import threading
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
+from unittest import mock
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -17,8 +24,9 @@ from ptcollect.elastic.state_server import build_address, download_payload
 from ptcollect.interpreters.runtime import addresses
 from ptcollect.interpreters.runtime.engine import leave
 from ptcollect.interpreters.runtime.threads import in_thread
-from tests.elastic.cluster import make_layer
-from tests.support.platforms import needs_loopback_aliases, needs_proc
+from tests.elastic.cluster import MEAN, make_layer
+from tests.support.platforms import needs_loopback_aliases, needs_posix, needs_proc, require_torchft
+from tests.support.ranks import run
 
 
 def list_listeners():
@@ -65,13 +73,18 @@ def test_members_use_only_the_given_ports_and_free_them(cluster, monkeypatch):
     assert cluster.train_round(1.0, 2.0, 3.0) == pytest.approx([4.0] * 3)
 
 
-def test_a_process_without_the_token_can_neither_join_nor_download_the_state(cluster, monkeypatch):
+def test_a_process_without_the_token_can_neither_join_nor_download_the_state(cluster, monkeypatch, caplog):
+    caplog.set_level(logging.INFO, "ptcollect.elastic")
     server = cluster.add(make_layer(1.0), crew={"token": "sesame"}).crew._server
-    for token in (None, "barley"):
-        with pytest.raises(pc.PipelineError, match=r"'outsider:.*lacks the token"):
-            cluster.add(make_layer(), crew={"name": "outsider", "token": token}, new=True)
+    errors = []
+    for token, source in ((None, "the variable PTCOLLECT_TOKEN"), ("barley", r"pc.lighthouse\(token=...\)")):
+        with pytest.raises(pc.PipelineError, match=f"'outsider:.*different token.* comes from {source} on") as refusal:
+            cluster.add(make_layer(1.0), crew={"name": "outsider", "token": token}, new=True)
         with pytest.raises(OSError, match="404"):
             download_payload(build_address(server.origin, server.nonce, token or ""), 1, 0, 60.0)
+        errors.append(refusal.value)
+    with pytest.raises(OSError, match="cannot download the state from") as failure:
+        download_payload(server.address, 10**6, 0, 0.02)
     with build_opener(ProxyHandler({})).open(f"{cluster.address}/status") as answer:
         page = answer.read().decode()
     assert server.origin.rpartition(":")[2] in page
@@ -79,6 +92,94 @@ def test_a_process_without_the_token_can_neither_join_nor_download_the_state(clu
     monkeypatch.setenv("PTCOLLECT_TOKEN", "sesame\n")
     cluster.add(make_layer())
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
+    peers = pc.Peers("ab", "a", "head:1/0", token="sesame")
+    shown = caplog.text + repr([errors, failure.value, peers, [(each, each.rounds.state) for each in cluster.members]])
+    assert not [secret for secret in ("sesame", "barley", server.address.split("/")[3]) if secret in shown]
+
+
+def test_workers_that_start_together_with_different_tokens_both_raise():
+    server = require_torchft().LighthouseServer("127.0.0.1:0", 2)
+    crews = [pc.lighthouse(f"http://127.0.0.1:{server.address().rpartition(':')[2]}", token=each) for each in "xy"]
+    starts = [in_thread(partial(pc.rounds, MEAN, make_layer(), crew, new=True), "join") for crew in crews]
+    try:
+        for start in starts:
+            with pytest.raises(pc.PipelineError, match=r"different token.* copy the file"):
+                start.result(60).close()
+    finally:
+        server.shutdown()
+
+
+def join_with_a_token_for_each_rank(rank, n, address):
+    def join(token):
+        crew = pc.lighthouse(address, token=token)
+        pc.rounds(MEAN, model, crew, every=0.0, island=dist.group.WORLD).close()
+
+    model = make_layer()
+    with pytest.raises(pc.PipelineError, match=f"different token.* on {socket.gethostname()}"):
+        join(["barley", "sesame"][rank])
+    join(["sesame", "barley"][rank])
+    return model.weight.mean().item()
+
+
+def test_the_token_of_an_islands_first_rank_applies_to_all(cluster):
+    cluster.add(make_layer(7.0), crew={"token": "sesame"})
+    island = in_thread(lambda: run(2, join_with_a_token_for_each_rank, {"address": cluster.address}), "island")
+    cluster.step_until(island.done)
+    assert island.result() == [7.0, 7.0]
+
+
+OTHER_USER = """
+import os, sys, torch, torchft.coordination, ptcollect as pc
+from ptcollect.elastic.state_server import build_address, download_payload
+from ptcollect.elastic.tokens import find_token
+
+address, server, nonce, their_file = sys.argv[1:]
+model = torch.nn.Linear(4, 4, bias=False)
+attempts = [
+    lambda: pc.rounds("chain(diloco(1, outer=sgd(1.0)), bucketize(), all_to_all_avg())", model, pc.lighthouse(address)),
+    lambda: download_payload(build_address(server, nonce, find_token(None).value), 1, 0, 60.0),
+    lambda: download_payload(build_address(server, nonce, ""), 1, 0, 60.0),
+]
+if os.getuid() == 0:
+    pc.rounds, pc.lighthouse  # imports them while their files can be read
+    os.setgroups([]), os.setgid(65534), os.setuid(65534)
+    attempts.append(lambda: open(their_file))
+for attempt in attempts:
+    try:
+        attempt()
+    except (OSError, pc.PipelineError) as error:
+        print(error)
+print("has the weights:", bool((model.weight == 7).any()))
+"""
+
+
+@needs_posix
+@pytest.mark.usefixtures("home")
+def test_another_user_cannot_download_the_weights_of_a_run_with_default_settings(cluster, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/tmp") as homes:  # only their owner can enter pytest's folders
+        Path(homes).chmod(0o777)
+        monkeypatch.setenv("HOME", f"{homes}/ours")
+        server = cluster.add(make_layer(7.0)).crew._server
+        arguments = cluster.address, server.origin, server.nonce, f"{homes}/ours/.config/ptcollect/token"
+        monkeypatch.setenv("HOME", f"{homes}/theirs")
+        other = in_thread(partial(subprocess.check_output, [sys.executable, "-c", OTHER_USER, *arguments]), "other")
+        cluster.step_until(other.done)
+    refusal, *failures, verdict = other.result().decode().splitlines()
+    assert f"comes from the file {homes}/theirs/.config/ptcollect/token" in refusal
+    reasons = ["status 404", "status 404", *["Permission denied"] * (os.getuid() == 0)]
+    assert all(reason in failure for reason, failure in zip(reasons, failures, strict=True))
+    assert verdict == "has the weights: False"
+    assert cluster.train_round(1.0) == [8.0]
+
+
+@pytest.mark.parametrize(
+    ("place", "binding"),
+    [("127.0.0.1:1", "127.0.0.1:1"), ("localhost:1", "IP_ADDRESS:PORT"), ("0.0.0.0:1", "IP_ADDRESS:PORT")],
+)
+def test_the_advice_for_a_missing_lighthouse_binds_it_to_one_address(monkeypatch, place, binding):
+    monkeypatch.setattr(require_torchft(), "LighthouseClient", mock.Mock(side_effect=TimeoutError))
+    with pytest.raises(OSError, match=f"torchft_lighthouse --bind {binding} "):
+        pc.lighthouse(f"http://{place}", host="127.0.0.1")
 
 
 @pytest.mark.parametrize("options", [{"ports": 29600}, {"ports": (29600, 29610)}, {"token": ""}, {"timeout": 0}])

@@ -27,7 +27,7 @@ def wait_until(condition):
 
 @pytest.fixture
 def server():
-    with closing(StateServer("127.0.0.1")) as server:
+    with closing(StateServer("127.0.0.1", 0, "sesame")) as server:
         server.payload = make_payload(1)
         yield server
 

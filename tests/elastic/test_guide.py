@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
 import ptcollect as pc
 from tests.elastic.cluster import make_layer
-from tests.support.pages import DOCS, read_blocks
+from tests.elastic.test_lighthouse import free_ports
+from tests.support.pages import DOCS, ROOT, read_blocks
+from tests.support.platforms import needs_posix, require_torchft
 from tests.support.ranks import run
 
 LOOP, RESUME, ISLAND, PEERS = (block.text for block in read_blocks(DOCS / "elastic.md", "py"))
+TWO_MACHINES = read_blocks(DOCS / "elastic.md", "bash")[1].text.splitlines()
 
 
 def execute(code, address, **names):
@@ -41,3 +48,30 @@ def run_island_and_peers(rank, n, address):
 
 def test_the_replica_group_and_named_peers_examples_run(cluster):
     assert run(2, run_island_and_peers, {"address": cluster.address}) == [(1, 0.5)] * 2
+
+
+@needs_posix
+def test_two_machines_without_a_shared_home_can_follow_the_guide(home):
+    require_torchft()
+    place = f"127.0.0.1:{free_ports()[0]}"
+    lighthouse, begin, copy, join = (line.replace("10.0.0.1:29510", place) for line in TWO_MACHINES)
+    ssh = f'ssh() {{ cd {home / "second"} && HOME=$PWD sh -c "$2"; }}; '
+    search_path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+
+    def start(command, machine):
+        (home / machine).mkdir(exist_ok=True)
+        variables = os.environ | {"HOME": str(home / machine), "PATH": search_path}
+        options = {"cwd": ROOT, "env": variables, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        process = stack.enter_context(subprocess.Popen(["sh", "-c", command], **options))
+        stack.callback(process.kill)
+        return process
+
+    def prints(process, text):
+        return any(text in line for line in process.stdout)
+
+    with ExitStack() as stack:
+        start(f"RUST_LOG=error exec {lighthouse}", "first")
+        assert prints(start(f"exec {begin}", "first"), "'peers': 1")
+        assert prints(start(f"exec {join}", "second"), f"Its token comes from the file {home / 'second'}")
+        assert start(ssh + copy, "first").wait() == 0
+        assert prints(start(f"exec {join}", "second"), "'peers': 2")

@@ -138,9 +138,9 @@ def test_the_worker_responsible_for_broken_links_is_rejected(broken, refused):
 
 def test_a_probe_answered_by_the_wrong_process_fails_only_after_a_retry(monkeypatch):
     monkeypatch.setattr("ptcollect.elastic.reachability.RETRY_SECONDS", 0.0)
-    with closing(StateServer("127.0.0.1")) as server:
+    with closing(StateServer("127.0.0.1", 0, "sesame")) as server:
         address, prober = server.origin.removeprefix("http://"), Prober("A")
-        stranger = replace(announce("b"), store=address, origin=server.origin, nonce="of another machine")
+        stranger = replace(announce("b"), store=address, server=server.origin, nonce="of another machine")
         recovered = replace(stranger, name="c")
         assert prober.probe_links([announce("A"), stranger, recovered])
         assert prober.results == {}
