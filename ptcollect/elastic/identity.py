@@ -35,6 +35,8 @@ class Identity:
     """Unix time of the first round after the run started or resumed; 0 before."""
     trained: bool = False
     """Whether the state came from a checkpoint, or a round has changed the parameters."""
+    origin: str = ""
+    """Fingerprint of the weights from which the run began; empty for a joiner, and for a checkpoint without one."""
 
     def __str__(self) -> str:
         return f"run {self.name!r} ({self.id or 'new'})" if self.name else f"run {self.id or '(new)'}"
@@ -64,7 +66,7 @@ class Identity:
         if (self.name and self.name != running.name) or (self.trained and self.id != running.id):
             return (
                 f"it belongs to {self}, but the other workers belong to {running}; give each run its own lighthouse, "
-                "or start without state= and run= to join their run"
+                "or start without state=, run= and new=True to join their run"
             )
         if self.pipeline != running.pipeline:
             return "the other workers run a different pipeline or ptcollect version; use the same on all workers"
@@ -74,10 +76,27 @@ class Identity:
                 f"{running.parts}; FSDP2 shards are averaged separately, so start every island with the same number of "
                 "ranks"
             )
+        if self.model != running.model:
+            return "the other workers train a different model; build the same model on all workers"
+        is_new = bool(self.origin) and not self.trained
+        return self._find_other_beginning(running) if is_new else None
+
+    def _find_other_beginning(self, running: Identity) -> str | None:
+        """Return why `running` may not be the run that this process was to start with ``new=True``, or None."""
+        if self.name != running.name:
+            difference, fix = "no name", f"pass run={running.name!r}"
+        elif running.origin not in ("", self.origin):
+            difference, fix = "other initial weights", "use the same seed or pretrained weights on all workers"
+        elif not running.origin and not self.name:
+            difference, fix = (
+                "no name, and that run's checkpoint has no record of its initial weights",
+                "give all workers the same run=",
+            )
+        else:
+            return None
         return (
-            "the other workers train a different model; build the same model on all workers"
-            if self.model != running.model
-            else None
+            f"the other workers belong to {running}, but it has new=True and {difference}. To join their run, drop "
+            f"new=True, or {fix}; for a separate run, start another lighthouse"
         )
 
 
@@ -89,9 +108,11 @@ def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
     for rounds, text in states:
         each = identities[text]
         # A process that restarted a named run from scratch gives way to that run's checkpoint.
-        gives_way = each.name and not each.trained and any(each.find_conflict(other) is None for other in named)
+        # If it began from other weights, it then raises, and the workers that have the checkpoint continue.
+        is_restart = each.name and not each.trained
+        gives_way = is_restart and any(replace(each, origin="").find_conflict(other) is None for other in named)
         if rounds >= 0 and not gives_way:
-            runs[each.parts, each.name, each.id, each.pipeline, each.model].append((rounds, text))
+            runs[each.parts, each.name, each.id, each.pipeline, each.model, each.origin].append((rounds, text))
 
     def rank_run(members: list[tuple[int, str]]) -> tuple[object, ...]:
         """Return the sort key that decides which of several training runs continues.

@@ -113,7 +113,9 @@ class Rounds:
         try:
             if state is not None:
                 self._resume(dict(state))
-            elif not new:
+            elif new:
+                self._identity = replace(self._identity, origin=self._island.fingerprint_parameters())
+            else:
                 self._state["step"] = -1  # until it has a state from the others
             self._join(patience)
         except BaseException:  # leave the run, or the other members would keep waiting for this process
@@ -130,7 +132,8 @@ class Rounds:
                 f"rounds(run={name!r}): the state belongs to run {run['name']!r}; load a checkpoint of this run, or "
                 "omit run="
             )
-        self._identity = replace(self._identity, id=run["id"], name=name, place=saved.pop("made at", ""), trained=True)
+        place, origin = saved.pop("made at", ""), run.get("origin", "")  # format 6
+        self._identity = replace(self._identity, id=run["id"], name=name, place=place, trained=True, origin=origin)
         self._contributors, averaged = run["contributors"], saved.pop("buffers", {})
         self._buffers = {name: averaged.get(name, buffer) for name, buffer in self._buffers.items()}
         params, buffers = self._island.list_contributed_tensors()
@@ -190,10 +193,11 @@ class Rounds:
     @property
     def state(self) -> State:
         """The state after this member's last round, to save with the model. Reading it checksums the weights."""
-        run = {"id": self._identity.id, "name": self._identity.name, "contributors": self._contributors}
+        identity = self._identity
+        run = {"id": identity.id, "name": identity.name, "origin": identity.origin, "contributors": self._contributors}
         checksums = handover.compute_checksums(self._island.list_parameters(self._anchor))
         work = {"member": self._member, "weight": float(self._weight), "steps": self._steps, "checksums": checksums}
-        return {**self._state, "buffers": self._buffers, "made at": self._identity.place, "run": run, "local": work}
+        return {**self._state, "buffers": self._buffers, "made at": identity.place, "run": run, "local": work}
 
     def close(self) -> None:
         """Leave the run. The other members stop waiting for this process, which may continue to train alone."""

@@ -160,6 +160,24 @@ def test_a_replica_group_with_different_sharding_raises():
     assert "splits the model into 1 shards, but the others into 2" in alone
 
 
+def start_with_one_different_shard(rank: int, n: int) -> str:
+    island, _ = init_island_group(rank, n, "origin")
+    fully_shard(model := Line(), mesh=init_device_mesh("cpu", (2,)))
+    model.second.detach().to_local().add_(rank == 3)
+    sync, crew = pc.chain(pc.diloco(1), pc.all_to_all_avg()), Scripted(island, ["ab"] * 3, 0, "origin")
+    try:
+        pc.rounds(sync, model, crew, every=0.0, island=dist.group.WORLD, new=True, patience=60.0)
+    except pc.PipelineError as error:
+        return str(error)
+    return "started"
+
+
+def test_of_two_new_islands_that_differ_in_one_shard_one_raises():
+    messages = sorted(run(4, start_with_one_different_shard, group=False))
+    assert all("other initial weights" in message for message in messages[:2])
+    assert messages[2:] == ["started"] * 2
+
+
 def train_while_a_rank_dies(rank: int, n: int) -> Any:
     island, _ = init_island_group(rank, n, "loses")
     events: list[dict[str, Any]] = []

@@ -99,8 +99,10 @@ def start_with_different_weights(rank: int, n: int) -> str:
     model = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(model.weight, float(rank))
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    crew = Scripted(rank, ["ab"] * 3, 0, "anywhere")
+    crew.ask = lambda rounds, _, *rest, ask=crew.ask: ask(rounds, "", *rest)  # a custom crew that ignores identities
     with pytest.raises(pc.TreeMismatchError, match="use the same seed") as caught:
-        pc.rounds(sync, model, Scripted(rank, ["ab"] * 3, 0, "anywhere"), every=0.0, new=True, patience=20.0)
+        pc.rounds(sync, model, crew, every=0.0, new=True, patience=20.0)
     return str(caught.value)
 
 

@@ -18,10 +18,11 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import move_from_band
 
-FORMAT = 5
+FORMAT = 6
 """The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, 2 has no options in
 the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), 3 has only residuals of
-whole leaves under FSDP2 (see `partial.py`), and 4 has them under DDP (see `spans.py`), with DiLoCo's whole state."""
+whole leaves under FSDP2 (see `partial.py`), 4 has them under DDP (see `spans.py`), with DiLoCo's whole state, and 5 has
+no origin in the state of `rounds` (see `elastic/identity.py`) and no id of the save in a framework's parts."""
 
 _SHARD_PREFIX = "shard "
 
