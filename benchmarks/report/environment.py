@@ -18,7 +18,27 @@ import ptcollect as pc
 from benchmarks import ROOT
 from benchmarks.report.ranks import PartError
 
-_PREFIXES = ("NCCL_", "TORCH_NCCL_", "PTCOLLECT_", "PYTORCH_", "CUDA_VISIBLE_DEVICES")
+_NCCL_SETTINGS = (
+    "ALGO BLOCKING_WAIT BUFFSIZE COLLNET_ENABLE CROSS_NIC CUMEM_ENABLE DEBUG IB_DISABLE IB_GID_INDEX IB_HCA "
+    "LAUNCH_ORDER_IMPLICIT MAX_CTAS MAX_NCHANNELS MIN_CTAS MIN_NCHANNELS NET NET_GDR_LEVEL NET_PLUGIN NSOCKS_PERTHREAD "
+    "NVLS_ENABLE P2P_DISABLE P2P_LEVEL PROTO SHM_DISABLE SOCKET_FAMILY SOCKET_IFNAME SOCKET_NTHREADS"
+)
+_SHOWN_VARIABLES = (
+    "CUDA_VISIBLE_DEVICES",
+    *(f"NCCL_{name}" for name in _NCCL_SETTINGS.split()),
+    "PTCOLLECT_CONNECTIONS",
+    "PTCOLLECT_KERNELS",
+    "PTCOLLECT_SHARED_MEMORY",
+    "PYTORCH_ALLOC_CONF",
+    "PYTORCH_CUDA_ALLOC_CONF",
+    "PYTORCH_HIP_ALLOC_CONF",
+    "TORCH_NCCL_AVOID_RECORD_STREAMS",
+    "TORCH_NCCL_BLOCKING_WAIT",
+    "TORCH_NCCL_HIGH_PRIORITY",
+    "TORCH_NCCL_TRACE_BUFFER_SIZE",
+    "TORCH_NCCL_USE_COMM_NONBLOCKING",
+)
+"""Users publish the report, and any other variable may hold a secret, as ``PTCOLLECT_TOKEN`` does."""
 
 
 def describe_environment(device_type: str) -> str:
@@ -32,7 +52,7 @@ def describe_environment(device_type: str) -> str:
     ]
     if Path("/dev/shm").is_dir():
         lines.append(f"/dev/shm: {shutil.disk_usage('/dev/shm').free / 1e9:.2f} GB free")
-    lines += [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(_PREFIXES)]
+    lines += [f"{name}={os.environ[name]}" for name in _SHOWN_VARIABLES if name in os.environ]
     return "\n".join(lines + (_describe_gpus() if device_type == "cuda" else []))
 
 

@@ -18,7 +18,7 @@ import ptcollect as pc
 from benchmarks import ROOT
 from benchmarks.report import requirements
 from benchmarks.report.contenders import CONTENDERS, README_CHAIN
-from benchmarks.report.environment import run_device_tests
+from benchmarks.report.environment import describe_environment, run_device_tests
 from benchmarks.report.measurements import Check, Rates, Steps
 from benchmarks.report.parts import Report
 from benchmarks.report.prediction import predict_steps
@@ -206,3 +206,12 @@ def test_the_device_tests_run_without_nccl_debug(tmp_path, monkeypatch):
     )
     with pytest.raises(PartError, match=r"(?s)pytest exited with code 1.*1 failed, 1 passed"):
         run_device_tests(str(tmp_path), "cpu")
+
+
+def test_the_report_shows_only_variables_that_are_known_to_hold_no_secret(monkeypatch):
+    for name in ("PTCOLLECT_TOKEN", "NCCL_VENDOR_AUTH", "PYTORCH_INDEX_URL"):
+        monkeypatch.setenv(name, "sesame")
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    text = describe_environment("cpu")
+    assert "sesame" not in text
+    assert "NCCL_P2P_DISABLE=1" in text

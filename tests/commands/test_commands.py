@@ -494,6 +494,7 @@ def test_doctor_without_a_launcher_prints_a_torchrun_command(tmp_path: Path):
     report = json.loads((tmp_path / "found.json").read_text())
     assert report["ok"]
     assert [finding["check"] for finding in report["findings"]][:2] == ["environment", "ranks"]
+    assert os.environ["PTCOLLECT_TOKEN"] not in f"{output} {report}"
 
 
 # bench --------------------------------------------------------------------------------------------------------------
