@@ -167,3 +167,9 @@ def test_views_of_a_bucket_come_back_as_views():
     wanted = [expected[:6].view(2, 3).T, expected[6::2], expected.view(torch.int32)[3], expected[:0]]
     torch.testing.assert_close(views, wanted, check_stride=True)
     assert (narrow.requires_grad, narrow.float()[:4].tolist(), conjugate.tolist()) == (True, [1, 2, 3, 4], [-1j, -2j])
+
+
+def test_the_temporary_folder_may_have_any_name(tmp_path, monkeypatch):
+    (folder := tmp_path / "zoë@corp 100%#?").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(folder))
+    assert pc.spmd(dist.get_rank, 2, timeout=30)() == [0, 1]
