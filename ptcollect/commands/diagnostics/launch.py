@@ -14,6 +14,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from ptcollect.commands.diagnostics.finding import Finding
 from ptcollect.foundation.torch_internals.groups import create_local_store, open_tcp_store
 from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
+from ptcollect.interpreters.runtime.routes import resolve_name
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 _HOW_TO_LAUNCH = (
@@ -108,7 +109,7 @@ def connect(launch: Launch, timeout: float) -> Any:
     start = time.monotonic()
     try:
         # Resolve the name first, since a TCPStore would retry an unresolvable one until its timeout.
-        socket.getaddrinfo(launch.address, launch.port)
+        resolve_name(launch.address, launch.port, socket.SOCK_STREAM)
         patience = timedelta(seconds=timeout)
         store = open_tcp_store(launch.address, launch.port, is_master=launch.hosts_store, timeout=patience)
     except (OSError, RuntimeError) as error:

@@ -21,7 +21,7 @@ from torch.distributed.distributed_c10d import Store
 from ptcollect.interpreters.runtime.interfaces import find_address, list_addresses, match_interface
 from ptcollect.interpreters.runtime.process_groups import Members
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
-from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback, read_ip_version
+from ptcollect.interpreters.runtime.routes import HostRoute, find_route, is_loopback, read_ip_version, resolve_name
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
@@ -121,7 +121,8 @@ def resolve_address(address: Mapping[str, str]) -> str:
         return ",".join(dict.fromkeys(filter(None, map(find_address, interfaces.split(",")))))
     with suppress(OSError):
         name = address.get("hostname") or socket.gethostname()
-        for family, kind, _, _, place in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM):
+        # On a host without a network every lookup may fail as temporary, so do not wait.
+        for family, kind, _, _, place in resolve_name(name, None, socket.SOCK_STREAM, pauses=[0.0]):
             with suppress(OSError), socket.socket(family, kind) as probe:
                 probe.bind((place[0], 0))  # fails for a link-local address, which is of no use without its scope
                 return str(place[0])

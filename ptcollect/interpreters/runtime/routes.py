@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 _PROBE_SECONDS = 3.0  # enough for a lost first packet to be sent again
+_LOOKUP_PAUSES = (0.1, 1.0, 4.0)
 
 
 class HostRoute(NamedTuple):
@@ -27,7 +30,7 @@ def find_route(host: str, port: int | None = None) -> HostRoute:
     Raises:
         OSError: no address of `host` has a route.
     """
-    found = socket.getaddrinfo(host, port or 80, type=socket.SOCK_DGRAM)
+    found = resolve_name(host, port or 80, socket.SOCK_DGRAM)
     places = sorted({(family, place) for family, _, _, _, place in found})
     routes = {}
     for family, place in places:
@@ -44,6 +47,18 @@ def find_route(host: str, port: int | None = None) -> HostRoute:
     best = next(open_routes, next(iter(routes.values())))
     others = (each.source for each in routes.values() if read_ip_version(each.source) != read_ip_version(best.source))
     return best._replace(other_source=next(others, ""))
+
+
+def resolve_name(host: str, port: int | None, kind: int, pauses: Sequence[float] = _LOOKUP_PAUSES) -> list[Any]:
+    """Return the result of `socket.getaddrinfo`. After a temporary failure, try again after each of `pauses`."""
+    for seconds in pauses:
+        try:
+            return socket.getaddrinfo(host, port, type=kind)
+        except socket.gaierror as error:
+            if error.errno != socket.EAI_AGAIN:
+                raise
+        time.sleep(seconds)
+    return socket.getaddrinfo(host, port, type=kind)
 
 
 def _accepts_connection(family: socket.AddressFamily, place: Any) -> bool:

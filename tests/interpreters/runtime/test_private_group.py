@@ -109,6 +109,28 @@ def test_a_host_name_resolves_to_its_first_address_that_can_be_bound(resolved, e
     assert addresses.resolve_address({}) == expected
 
 
+@pytest.mark.parametrize(
+    "look_up",
+    [lambda: addresses.find_route("master").source, lambda: addresses.resolve_address({"hostname": "master"})],
+    ids=["route", "own address"],
+)
+def test_a_name_is_looked_up_again_after_a_temporary_failure(look_up, monkeypatch):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", 80))]
+    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=[socket.gaierror(socket.EAI_AGAIN, ""), found]))
+    assert look_up() == "127.0.0.1"
+    assert socket.getaddrinfo.call_count == 2
+
+
+@pytest.mark.parametrize(("code", "calls"), [(socket.EAI_NONAME, 1), (socket.EAI_AGAIN, 4)], ids=["unknown", "again"])
+def test_a_lookup_that_keeps_failing_raises(code, calls, monkeypatch):
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=socket.gaierror(code, "no answer")))
+    with pytest.raises(OSError, match="no answer"):
+        addresses.find_route("master")
+    assert socket.getaddrinfo.call_count == calls
+
+
 @needs_hash_store
 def test_the_rank_hosting_the_store_uses_the_local_address_that_routes_to_a_peer(monkeypatch):
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)

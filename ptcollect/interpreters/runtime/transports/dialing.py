@@ -26,6 +26,7 @@ from ptcollect.interpreters.runtime.connections import (
 )
 from ptcollect.interpreters.runtime.forks import call_in_forked_child
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
+from ptcollect.interpreters.runtime.routes import resolve_name
 from ptcollect.interpreters.runtime.signatures import sign, verify
 
 MAX_PER_PROCESS = 256
@@ -252,7 +253,7 @@ class _Handshake:
     def _resolve(self, peer: int) -> list[_Address]:
         hosts, port, *_ = self._contacts[peer]
         try:
-            found = [socket.getaddrinfo(host, port, type=socket.SOCK_STREAM) for host in hosts.split(",")]
+            found = [resolve_name(host, port, socket.SOCK_STREAM) for host in hosts.split(",")]
         except OSError as error:
             raise UnreachableError(f"{self._describe_failure(self._rank, peer)}: {error}") from None
         return [(family, address) for each in found for family, _, _, _, address in each]
