@@ -10,7 +10,8 @@ from __future__ import annotations
 import copy
 import threading
 from collections.abc import Callable, Iterable
-from weakref import WeakValueDictionary
+from functools import partial
+from weakref import ref
 
 from torch import Tensor
 
@@ -22,7 +23,7 @@ class ResidualReuse:
     """Tracks which residual tensors can safely be updated in place, and the writes deferred to the end of a step."""
 
     def __init__(self) -> None:
-        self._owned: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._owned: dict[int, ref[Tensor]] = {}  # by id
         self.deferred: list[Callable[[], None]] = []
         self.was_offered = False
         """Whether a stage has offered to update residuals in place, since the adapter last cleared this."""
@@ -35,7 +36,9 @@ class ResidualReuse:
     def adopt(self, residuals: Iterable[Tensor]) -> None:
         """Take ownership of newly allocated `residuals`, so that later steps may overwrite them in place."""
         with self._lock:
-            self._owned.update((id(residual), residual) for residual in residuals)
+            for residual in residuals:
+                # The callback is a built-in, because Python ignores a Ctrl-C that arrives in a finalizer's code.
+                self._owned[id(residual)] = ref(residual, partial(self._owned.pop, id(residual)))
 
     def owns(self, residuals: Iterable[Tensor]) -> bool:
         """Return whether all of `residuals` may be overwritten."""
