@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor, Shard
 import ptcollect as pc
 from ptcollect.foundation.state.checkpoint import SLOTS, pack_checkpoint
 from ptcollect.foundation.state.slots import Slot
+from tests.support.platforms import needs_torch
 from tests.support.ranks import on_ranks, run
 
 SYNC = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg())
@@ -48,6 +49,37 @@ def test_per_rank_checkpoints_load_at_smaller_equal_and_larger_world_sizes(tmp_p
     run(2, save_parts, {"folder": tmp_path})
     for n in (1, 2, 3):
         run(n, load_parts, {"folder": tmp_path})
+
+
+def save_without_collectives(rank, n, folder):
+    state = make_state(4 * (rank + 1))
+    saved = {"sync": pc.consolidate(SYNC, state, gather=False), "own": state}
+    dcp.save(saved, checkpoint_id=folder, use_collectives=False)
+
+
+def read_mean_residual(rank, n, folder, key):
+    return SYNC.update(ZEROS, pc.read_checkpoint(SYNC, ZEROS, folder, key=key))[0]["w"].tolist()
+
+
+@needs_torch("2.9", "a save without collectives")
+def test_a_save_without_collectives_is_read_from_a_url_at_any_world_size(tmp_path):
+    run(2, save_without_collectives, {"folder": tmp_path})
+    for n, key in ((1, "sync"), (2, "sync"), (3, "sync"), (2, "own")):
+        assert run(n, read_mean_residual, {"folder": f"file://{tmp_path}", "key": key}) == [[6, 6]] * n
+    (tmp_path / "__1.metadata").unlink()
+    with pytest.warns(RuntimeWarning, match="only the first of 2 ranks saved"):
+        pc.read_checkpoint(SYNC, ZEROS, tmp_path)
+    with pytest.raises(FileNotFoundError, match=r"missing.\.metadata"):
+        pc.read_checkpoint(SYNC, ZEROS, tmp_path / "missing")
+
+
+def save_and_read_url(rank, n, folder):
+    dcp.save({"sync": pc.consolidate(SYNC, make_state(6), gather=False)}, checkpoint_id=folder)
+    return read_mean_residual(rank, n, folder, "sync")
+
+
+def test_a_folder_is_read_from_a_url():
+    assert run(1, save_and_read_url, {"folder": "memory://bucket/step-1"}) == [[6, 6]]
 
 
 def save_and_load_shards(rank, n, folder):
