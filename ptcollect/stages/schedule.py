@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from ptcollect.foundation.value import whole_number
 
 _SEARCHED_STEPS = 100_000
+_MOST_FRAGMENTS = 4096  # a fragment holds whole leaves, and a plan simulates each one
 
 
 @dataclass(frozen=True)
@@ -45,11 +46,10 @@ class Schedule:
         """Return the index of the model fragment that is sent at `step`, or None if nothing is sent."""
         if step < self.dense:
             return 0
-        for fragment in range(self.fragments):
-            lead = fragment * self.every // self.fragments
-            if (step - self.dense + 1 + lead) % self.every == 0:
-                return fragment
-        return None
+        # A fragment is sent ``fragment * every // fragments`` steps before the end of a round.
+        lead = (self.dense - step - 1) % self.every
+        fragment = -(-lead * self.fragments // self.every)
+        return fragment if fragment * self.every // self.fragments == lead else None
 
     def find_applied_fragment(self, step: int) -> int | None:
         """Return the index of the model fragment whose averaged update is applied at `step`, or None."""
@@ -75,6 +75,8 @@ def check_rounds(caller: str, every: int, fragments: int, delay: int) -> None:
     whole_number(f"{caller}(delay=...)", delay, least=0)
     if fragments > every:
         raise ValueError(f"{caller}(fragments=...): expected at most every={every}, got {fragments}")
+    if fragments > _MOST_FRAGMENTS:
+        raise ValueError(f"{caller}(fragments=...): expected at most {_MOST_FRAGMENTS}, got {fragments}")
     if delay >= every:
         raise ValueError(f"{caller}(delay=...): expected less than every={every} steps, got {delay}")
 

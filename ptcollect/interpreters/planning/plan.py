@@ -32,6 +32,7 @@ from ptcollect.transforms.parameters.local_steps import skip_to_step
 _FEW_MESSAGES = 10_000  # up to this total over all ranks, every rank is simulated
 _LEAF_MESSAGES = 10  # planning a leaf takes as long as this many messages
 _MOST_RANKS = 1 << 16
+_MOST_STEPS = 1_000_000  # a plan asks of each step in a round whether it sends
 _MANY_RANKS = 512  # above this world size, ranks that differ raise an error instead of being simulated
 
 
@@ -142,7 +143,7 @@ def plan(
         A `Plan`.
 
     Raises:
-        ValueError: `link`, `world` or `params` is invalid, or they do not match.
+        ValueError: `link`, `world` or `params` is invalid, they do not match, or a round has over a million steps.
         PipelineError: the pipeline reads tensor values, or the world size is large and the ranks behave differently.
 
     Source: Thakur, Rabenseifner and Gropp 2005, Optimization of collective communication operations in MPICH, section
@@ -197,8 +198,18 @@ def plan(
 
 def _choose_steps(pipeline: Pipeline, step: int | None) -> range:
     if step is None and pipeline.period > 1 and (pipeline.quiet(0) or pipeline.in_fragments):
+        check_period(pipeline)
         return range(2 * pipeline.period, 3 * pipeline.period)  # earlier rounds also compare the replicas
     return range(step or 0, (step or 0) + 1)
+
+
+def check_period(pipeline: Pipeline) -> None:
+    """Raise a ValueError if a whole round of `pipeline` has too many steps to plan."""
+    if pipeline.period > _MOST_STEPS:
+        raise ValueError(
+            f"plan: a round of {pipeline.as_typed} has {pipeline.period:,} steps, and at most {_MOST_STEPS:,} can be "
+            "planned; plan a shorter round, which sends as much"
+        )
 
 
 def _wait_for_host(cost: Plan) -> Plan:

@@ -39,7 +39,7 @@ def streaming_diloco(
 
     Args:
         every: H, the number of steps between two rounds of the same fragment.
-        fragments: P, the number of fragments, from 1 to H.
+        fragments: P, the number of fragments, from 1 to H, and at most 4,096.
         delay: tau, the number of steps between sending a fragment and applying it, less than H; 0: no delay.
         alpha: the weight of a rank's local parameters when a fragment is applied, in [0, 1).
         outer: as for `diloco`.
