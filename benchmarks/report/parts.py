@@ -21,6 +21,7 @@ from benchmarks.report.ranks import PartError, Ranks
 from benchmarks.report.results import Comparison, Results, format_rates, format_report, format_seconds, summarize_error
 from benchmarks.report.workload import Workload
 from ptcollect.commands.diagnostics.finding import ranks as format_ranks
+from ptcollect.foundation.files import write_file
 from ptcollect.kernels.dispatch import describe_kernels
 
 
@@ -113,7 +114,7 @@ class Report:
         self._write_file()
 
     def _write_file(self) -> None:
-        self.output.write_text(format_report(self.results), "utf-8")
+        write_file(self.output, format_report(self.results).encode())
 
     def _show(self, text: str) -> None:
         minutes, seconds = divmod(int(time.monotonic() - self._start), 60)

@@ -23,6 +23,7 @@ from ptcollect.commands.diagnostics.facts import gather_facts
 from ptcollect.commands.diagnostics.launch import LaunchError, connect, read_launch
 from ptcollect.commands.diagnostics.meeting import Meeting
 from ptcollect.commands.time_limits import read_time_limit
+from ptcollect.foundation.files import write_file
 from ptcollect.measure.devices import agree_on_device_type
 
 RESULTS = {"ok": "[green]ok[/green]", "warning": "[yellow]warning[/yellow]", "failed": "[bold red]FAILED[/bold red]"}
@@ -80,7 +81,7 @@ def doctor(
         raise typer.Exit(meeting.wait_for_exit_code(STEPS * timeout) if meeting else 1)
     _show(examination)
     if json_file:
-        json_file.write_text(json.dumps({"ok": not examination.code, **asdict(examination)}, indent=1))
+        write_file(json_file, json.dumps({"ok": not examination.code, **asdict(examination)}, indent=1).encode())
     if meeting:
         meeting.dismiss(examination.code)
     raise typer.Exit(examination.code)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.plotting import figure
+from ptcollect.foundation.plotting import figure, save_figure
 from ptcollect.topologies import TopologyLike
 from ptcollect.topologies.mixing import mixing_matrix, read_topology_for_size
 
@@ -55,7 +55,7 @@ def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: i
         _draw_matrix(below, weights)
     repeats = "the same every step" if period == 1 else f"repeats after {period} steps" if period else "random"
     picture.suptitle(f"{chosen!r} on {n} rank{'s' * (n > 1)}, {repeats}")
-    picture.savefig(output)
+    save_figure(picture, output)
     return Path(output)
 
 

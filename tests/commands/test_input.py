@@ -57,12 +57,29 @@ def test_json_files_load_in_utf8_and_utf16(file, encoding):
         ('{"bandwidth": 1,}', "line 1 column"),
         (json.dumps(NODES | {"sharedUplink": False}), "did you mean 'shared_uplink'"),
         (json.dumps(NODES | {"shared_uplink": "false"}), "without quotes"),
+        ('{"bandwidth": 1, "latency": Infinity}', r"latency\): expected a finite number"),
+        ('{"bandwidth": 1, "message_overhead": [[0, 1e999], [0, 0]]}', r"\[0\]\[1\]: expected a finite number"),
+        (json.dumps(NODES | {"ranks_per_node": 2.5}), "ranks_per_node"),
     ],
 )
 def test_errors_in_a_link_file_name_the_file(file, content, message):
     file.write_text(content)
     with pytest.raises(ValueError, match=f"mine.json: .*{message}"):
         pc.Link.load(file)
+
+
+def test_a_link_file_may_have_a_whole_float_and_an_infinite_diagonal(file):
+    file.write_text(json.dumps(NODES | {"ranks_per_node": 4.0}))
+    assert repr(pc.Link.load(file).node_size) == "4"
+    file.write_text('{"bandwidth": Infinity, "latency": [[Infinity, 1], [2, Infinity]]}')
+    assert pc.Link.load(file).route(1, 0).latency == 2
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_the_plan_command_refuses_a_huge_round(backend):
+    result = invoke(plan, *JOB, "--backend", backend, "--pipelines", "recipes.diloco(1000000000)")
+    assert result.exit_code == 2
+    assert "has 1,000,000,000 steps" in result.output
 
 
 def test_unknown_keys_in_link_and_speed_settings_warn(file):

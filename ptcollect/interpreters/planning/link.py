@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ptcollect.foundation.files import write_file
 from ptcollect.foundation.sizes import parse_rate, parse_seconds
 from ptcollect.foundation.value import read_boolean, whole_number
 from ptcollect.interpreters.planning.json_files import find_similar, read_json
@@ -35,6 +36,12 @@ def _parse_field(name: str, value: Any, parse: Callable[[object, str], float]) -
     return tuple(
         tuple(_parse_entry(name, entry, i, j, parse) for j, entry in enumerate(row)) for i, row in enumerate(value)
     )
+
+
+def _parse_delay(value: object, what: str) -> float:
+    if math.isinf(seconds := parse_seconds(value, what)):
+        raise ValueError(f'{what}: expected a finite number of seconds, or text such as "20ms", got {value!r}')
+    return seconds
 
 
 def _is_row(value: Any) -> bool:
@@ -103,7 +110,7 @@ class Link:
     message_overhead: Any = 0.0
 
     def __post_init__(self) -> None:
-        for name, parse in zip(_LINK_KEYS, (parse_rate, parse_seconds, parse_seconds), strict=True):
+        for name, parse in zip(_LINK_KEYS, (parse_rate, _parse_delay, _parse_delay), strict=True):
             object.__setattr__(self, name, _parse_field(name, getattr(self, name), parse))
         sizes = {len(each) for each in self._quantities() if isinstance(each, tuple)}
         if len(sizes) > 1:
@@ -151,7 +158,7 @@ class Link:
 
     def save(self, path: str | Path) -> None:
         """Write the link as JSON, in the format above."""
-        Path(path).write_text(json.dumps(self._json(), indent=1) + "\n")
+        write_file(path, json.dumps(self._json(), indent=1).encode() + b"\n")
 
     @staticmethod
     def load(path: str | Path) -> Link:
@@ -274,7 +281,10 @@ def _from_json(content: Any, file: str) -> Link:
         if shared not in (True, False):
             raise ValueError(f"shared_uplink: expected true or false without quotes, got {shared!r}")
         inside, between = _from_json(entries["inside"], file), _from_json(entries["between"], file)
-        link = two_level(inside, between, entries["ranks_per_node"], shared_uplink=bool(shared))
+        size = entries["ranks_per_node"]
+        if isinstance(size, float) and size.is_integer():  # JSON has one type of number
+            size = int(size)
+        link = two_level(inside, between, size, shared_uplink=bool(shared))
     else:
         raise ValueError(
             'expected {"bandwidth": bytes per second, "latency": seconds, "message_overhead": seconds}, or '

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ptcollect.foundation.plotting import escape_label, figure
+from ptcollect.foundation.files import write_file
+from ptcollect.foundation.plotting import escape_label, figure, save_figure
 
 
 class Message(NamedTuple):
@@ -75,7 +76,7 @@ class Timeline:
         Each rank is a process with three rows: activity, outgoing port and incoming port. Arrows join the two ends of a
         message.
         """
-        Path(path).write_text(json.dumps({"traceEvents": list(self._events()), "displayTimeUnit": "ms"}))
+        write_file(path, json.dumps({"traceEvents": list(self._events()), "displayTimeUnit": "ms"}).encode())
 
     def draw(self, path: str | Path, *, title: str = "") -> None:
         """Plot ranks against time, with messages as arrows; the file extension sets the format, such as PNG or SVG.
@@ -108,7 +109,7 @@ class Timeline:
         axes.grid(axis="y", alpha=0.3)
         if stages:
             axes.legend(loc="upper right", fontsize="small")
-        picture.savefig(path)
+        save_figure(picture, path)
 
     def _events(self) -> Iterator[dict[str, Any]]:
         for rank in range(self.ranks):
