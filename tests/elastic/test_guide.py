@@ -19,7 +19,7 @@ from tests.support.platforms import needs_posix, require_torchft
 from tests.support.ranks import run
 
 LOOP, RESUME, ISLAND, PEERS = (block.text for block in read_blocks(DOCS / "elastic.md", "py"))
-TWO_MACHINES = read_blocks(DOCS / "elastic.md", "bash")[1].text.splitlines()
+TWO_MACHINES = read_blocks(DOCS / "elastic.md", "bash")[1].text.replace("\\\n", "").splitlines()
 
 
 def execute(code, address, **names):
