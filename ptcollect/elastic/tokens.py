@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import secrets
 import socket
@@ -39,7 +38,7 @@ def find_token(given: str | None) -> Token:
     """Return the token `given`, or else that of the environment, or else that of the user's file.
 
     Raises:
-        ValueError: the token is empty, or its file holds no text.
+        ValueError: the token or its file is empty.
         OSError: the file cannot be created or read, or other users have access to it.
     """
     if given is not None:
@@ -114,18 +113,9 @@ def _read_file(path: Path) -> str:
             f"lighthouse: other users have access to the token's file (mode {mode:o}); run chmod 600 {path}, or "
             f"{_ALTERNATIVE}"
         )
-    if not (value := _strip(_decode(content))):
+    if not (value := _strip(content.decode(errors="replace"))):  # a decoding error would show the secret
         raise ValueError(
-            f"lighthouse: the token's file {path} is empty or is not text; copy it from another worker of the run, or "
+            f"lighthouse: the token's file {path} is empty; copy it from another worker of the run, or "
             "delete it to get a new token"
         )
     return value
-
-
-def _decode(content: bytes) -> str:
-    """Return the text of a file, or "" if it is not text. A `UnicodeDecodeError` would hold the secret."""
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell's > writes
-    try:
-        return content.decode("utf-16" if is_utf16 else "utf-8")
-    except UnicodeDecodeError:
-        return ""

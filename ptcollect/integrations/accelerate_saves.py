@@ -17,8 +17,9 @@ from typing import Any
 import accelerate.accelerator
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.foundation.files import write_file
 from ptcollect.foundation.torch_internals.methods import Patch
-from ptcollect.integrations.part_files import Part, SaveRecord, open_folder, remove_file, remove_parts, write_whole_file
+from ptcollect.integrations.part_files import PendingPart, SaveRecord, open_folder, remove_file, remove_parts
 
 Records = dict[str, SaveRecord]
 """By the name of the handle's folder."""
@@ -38,7 +39,7 @@ class AcceleratorSaves:
         """Let the running save write the present state of `handle`; without a `run`, remove that of an older save."""
         if run:
             self._records[folder.name] = SaveRecord(run, handle._steps)
-            self._actions.append(partial(Part(handle, self._records[folder.name]).write, folder))
+            self._actions.append(partial(PendingPart(handle, self._records[folder.name]).write, folder))
         else:
             self._actions.append(partial(remove_parts, folder))
         self._patch.install()
@@ -85,9 +86,8 @@ def _add_records(draft: Path, path: Path, records: Records) -> None:
     content = io.BytesIO(draft.read_bytes())
     with zipfile.ZipFile(content, "a") as archive:
         archive.comment = json.dumps({name: record._asdict() for name, record in records.items()}).encode()
-    files, target = open_folder(path)
-    remove_file(files, str(draft))
-    write_whole_file(files, target, lambda file: file.write(content.getvalue()))
+    remove_file(*open_folder(draft))
+    write_file(path, content.getvalue())
 
 
 def _read_comment(path: Path) -> Records:

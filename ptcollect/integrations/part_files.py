@@ -7,9 +7,7 @@ parts behind, but not that `SaveRecord`, so they are never taken for its state.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +17,7 @@ import torch
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.state.layout import State
 
 SUBFOLDER = "ptcollect"
 """Where the state is, inside a framework's checkpoint folder."""
@@ -51,7 +50,7 @@ class PartKey(NamedTuple):
         return f"group{self.group}-rank{self.rank}-of-{self.ranks}.pt"
 
 
-class Part:
+class PendingPart:
     """This rank's state of `handle` as it is now, for the save of `record`."""
 
     def __init__(self, handle: Attachment, record: SaveRecord) -> None:
@@ -67,7 +66,7 @@ class Part:
         path = f"{root}/{PartKey(slot.group, slot.rank, slot.ranks).name}"
         try:
             files.makedirs(root, exist_ok=True)
-            write_whole_file(files, path, partial(torch.save, self._state))
+            _write_whole_file(files, path, self._state)
         except (OSError, RuntimeError) as error:
             raise PipelineError(f"cannot write {path} ({error}); check that every rank can write there") from error
         for key in list_parts(files, root):
@@ -91,11 +90,10 @@ def list_parts(files: Any, root: str) -> list[PartKey]:
     return sorted(PartKey(*map(int, match.groups())) for match in matches if match)
 
 
-def write_whole_file(files: Any, path: str, write: Callable[[Any], object]) -> None:
-    """Call `write` with an open file, which replaces an older one at `path` only when it is whole."""
+def _write_whole_file(files: Any, path: str, state: State) -> None:
     draft = f"{path}.new" if files.exists(path) else path  # some mounts can only create files
     with files.open(draft, "wb") as file:
-        write(file)
+        torch.save(state, file)
     if draft == path:
         return
     if "file" in files.protocol:

@@ -17,7 +17,7 @@ from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slices import count_saved_twins
 from ptcollect.foundation.state.slots import Slot, merge_parts
 from ptcollect.integrations.moved_parts import Disk, assign_saved_ranks, describe_disk, move_entries
-from ptcollect.integrations.part_files import SAVE_KEY, Part, PartKey, SaveRecord, list_parts, open_folder
+from ptcollect.integrations.part_files import SAVE_KEY, PartKey, PendingPart, SaveRecord, list_parts, open_folder
 from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ def gather_objects(value: T) -> list[T]:
 
 def save_part(handle: Attachment, folder: str | Path, record: SaveRecord | None = None) -> None:
     """Write this rank's present state into `folder`."""
-    Part(handle, record or SaveRecord()).write(folder)
+    PendingPart(handle, record or SaveRecord()).write(folder)
 
 
 def find_parts(handle: Attachment, folder: str | Path, record: SaveRecord | None) -> bool:

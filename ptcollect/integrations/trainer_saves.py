@@ -23,7 +23,7 @@ from transformers import Trainer
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.torch_internals.methods import wrap_method
-from ptcollect.integrations.part_files import SUBFOLDER, Part, SaveRecord, remove_parts
+from ptcollect.integrations.part_files import SUBFOLDER, PendingPart, SaveRecord, remove_parts
 from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state
 from ptcollect.integrations.trainer_checkpoints import names_run, place_marker, remove_marker
@@ -67,7 +67,7 @@ class TrainerSave:
         self._is_scheduled, self._is_joint, self._is_requested = record.is_joint, record.is_joint, is_requested
         self._has_state = has_state(handle.pipeline)
         has_part = self._has_state and not self._is_model_only
-        self._part = Part(handle, record) if has_part else None
+        self._part = PendingPart(handle, record) if has_part else None
         self._filled_folders: set[Path] = set()
         self._barriers, self._has_last_file = 0, False
 

@@ -6,6 +6,7 @@ import itertools
 from dataclasses import replace
 
 import pytest
+import torch
 
 import ptcollect as pc
 from ptcollect.elastic.crew import newest
@@ -77,6 +78,18 @@ def test_a_resumed_run_admits_new_workers_by_its_initial_weights(cluster):
         cluster.add(make_layer(3.0), new=True)
     cluster.add(make_layer(1.0), new=True)
     assert cluster.train_round(0.0, 2.0) == [4.0, 4.0]
+
+
+def test_a_new_job_with_another_frozen_base_is_refused(cluster):
+    def make_model(base):
+        model = make_layer(1.0)
+        model.base = torch.nn.Parameter(torch.full((3,), base), requires_grad=False)
+        return model
+
+    cluster.add(make_model(2.0))
+    with pytest.raises(pc.PipelineError, match="other initial weights"):
+        cluster.add(make_model(5.0), new=True)
+    cluster.add(make_model(2.0), new=True)
 
 
 def test_incompatible_workers_are_rejected_and_logged_and_the_run_continues(cluster, caplog):
