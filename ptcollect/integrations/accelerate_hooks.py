@@ -14,14 +14,13 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.checkpoint import PerRank
 from ptcollect.foundation.torch_internals.methods import wrap_method
-from ptcollect.integrations.accelerate_saves import AcceleratorSaves, read_records
+from ptcollect.integrations.accelerate_saves import AcceleratorSaves, name_run, read_records
 from ptcollect.integrations.binding import MetricsLog
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import gather_objects
@@ -37,7 +36,7 @@ class _Entry:
     def __init__(self, handle: Attachment, name: str, trial: int) -> None:
         self.find_handle, self.name, self.trial = weakref.ref(handle), name, trial
         self.has_state = has_state(handle.pipeline)
-        self.run = gather_objects(uuid4().hex)[0] if self.has_state else ""
+        self.run = name_run(handle) if self.has_state else ""
         self.metrics = MetricsLog(weakref.proxy(handle), handle._steps, name)
         self.held: Attachment | None = handle
         """None once ``free_memory`` has released it."""

@@ -8,21 +8,38 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 import zipfile
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
-import accelerate.accelerator
+import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.files import write_file
+from ptcollect.foundation.torch_internals.groups import get_store
 from ptcollect.foundation.torch_internals.methods import Patch
 from ptcollect.integrations.part_files import PendingPart, SaveRecord, open_folder, remove_file, remove_parts
 
 Records = dict[str, SaveRecord]
 """By the name of the handle's folder."""
+
+
+_SAVE = "save_accelerator_state"
+_runs: Counter[object] = Counter()  # by the ranks of a handle
+
+
+def name_run(handle: Attachment) -> str:
+    """Return a new id that all ranks of `handle` get. It waits for none, as other ranks may not attach at all."""
+    if not dist.is_initialized():
+        return uuid4().hex
+    _runs[handle._claim.ranks] += 1
+    job = get_store(dist.group.WORLD).compare_set("ptcollect/job", "", uuid4().hex)
+    return f"{_runs[handle._claim.ranks]}-{job.decode()}"
 
 
 class AcceleratorSaves:
@@ -33,7 +50,9 @@ class AcceleratorSaves:
         self._actions: list[Callable[[], None]] = []
         self._records: Records = {}
         # Unlike a wrapper of `save_state`, this has returned when a subclass uploads the folder.
-        self._patch = Patch(accelerate.accelerator, "save_accelerator_state", lambda save: partial(self._save, save))
+        modules = [sys.modules.get(kind.__module__) for kind in type(accelerator).__mro__ if "save_state" in vars(kind)]
+        caller = next(module for module in modules if hasattr(module, _SAVE))
+        self._patch = Patch(caller, _SAVE, lambda save: partial(self._save, save))
 
     def add_handle(self, handle: Attachment, folder: Path, run: str) -> None:
         """Let the running save write the present state of `handle`; without a `run`, remove that of an older save."""

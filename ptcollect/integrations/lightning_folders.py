@@ -26,7 +26,7 @@ def load_from_folder(handle: Attachment, trainer: Any, entry: State, load: Calla
     path = os.path.realpath(path) if Path(path).is_symlink() else path
     record = SaveRecord(**entry.get(SAVE_KEY, {}))
     if record.run:  # the file may have been renamed with its folder, or copied without it
-        saved = f"{path.removesuffix(Path(path).name)}{entry[_FOLDER_KEY]}"
+        saved = f"{path.removesuffix(Path(path).name)}{entry.get(_FOLDER_KEY)}"
         candidates = [f"{folder}/{step}" for folder in (_name_folder(path), saved)]
     else:  # format 2 had no folders for steps
         candidates = [f"{path}.ptcollect/{step}", f"{path}.ptcollect"]
@@ -41,13 +41,12 @@ def save_with_folder(
 ) -> None:
     """Write this rank's part, and then call `save_file`, which writes the checkpoint at `filepath` on rank 0.
 
-    `entry` is the callback's state in that checkpoint, to which this adds the save's record and folder.
+    `entry` is the callback's state in that checkpoint, with the save's record. This adds the name of the folder.
     """
     strategy, current = trainer.strategy, f"step-{trainer.global_step}"
     folder = _choose_folder(trainer, filepath)
-    record = SaveRecord(strategy.broadcast(uuid4().hex), trainer.global_step, is_joint=True)
-    entry.update({SAVE_KEY: record._asdict(), _FOLDER_KEY: Path(folder).name})
-    save_part(handle, f"{folder}/{current}", record)
+    entry[_FOLDER_KEY] = Path(folder).name
+    save_part(handle, f"{folder}/{current}", SaveRecord(**entry.get(SAVE_KEY, {})))
     strategy.barrier()
     save_file()
     strategy.barrier()

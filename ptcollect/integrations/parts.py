@@ -191,7 +191,7 @@ def _check_files(handle: Attachment, reports: list[_Report], folder: str | Path,
         if report.missing and report.has_shrunk and has_others:
             raise PipelineError(f"rank {rank} needs {report.missing} to resume on fewer ranks; copy it to its disk")
         if report.missing and save and (save.is_joint or has_others):
-            raise PipelineError(f"rank {rank} needs {report.missing}, as that save wrote it; copy it to its disk")
+            raise PipelineError(f"rank {rank} needs {report.missing}, which is missing; copy it to that rank's disk")
 
 
 def _check_steps(handle: Attachment, reports: list[_Report]) -> None:

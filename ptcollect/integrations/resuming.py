@@ -11,11 +11,13 @@ from pathlib import Path
 import torch
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.replicas import list_saved_weights
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import find_parts, gather_objects, load_parts
 from ptcollect.integrations.settings import Settings
+from ptcollect.integrations.weight_samples import choose_names, lies_outside, sample_weights
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
@@ -32,7 +34,8 @@ def resume(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
     how_to_skip = f"delete the folder {folder} on all machines"
     if not may_lack_parts:
         how_to_skip += f", and create the empty file {waiver}"
-    load = partial(load_state, handle)
+    is_partial = bool(record and record.run and not record.is_joint and handle.slot.ranks > 1)
+    load = partial(load_state, handle, is_partial=is_partial)
     single_file = folder.with_name("ptcollect.pt")  # written by the callback that earlier manuals showed
     with add_advice(f"{how_to_skip}. To resume with the first rank's state, leave only its file in that folder"):
         if load_parts(handle, folder, record, load, may_lack_parts=may_lack_parts):
@@ -57,23 +60,43 @@ def refuse_saved_state(handle: Attachment, folder: Path, record: SaveRecord | No
         )
 
 
-def load_state(handle: Attachment, state: State, *, is_alone: bool = False) -> None:
-    """Load `state`, but keep the settings that the user has changed. Unless `is_alone`, all ranks must call this."""
+def load_state(handle: Attachment, state: State, *, is_alone: bool = False, is_partial: bool = False) -> None:
+    """Load `state`, but keep the settings that the user has changed. Unless `is_alone`, all ranks must call this.
+
+    Args:
+        handle: the handle that resumes.
+        state: what its ``state_dict`` returned.
+        is_alone: whether this rank trains without the other ranks of the world.
+        is_partial: whether some ranks have not saved, so that the model may be an average with unknown weights.
+    """
     if not runs_on_weights(handle.pipeline):
         handle.load_state_dict(state)
         return
     optimizers, schedulers = handle._arguments.optimizers, handle._list_schedulers()
-    settings = Settings(optimizers, schedulers)
+    settings, names = Settings(optimizers, schedulers), choose_names(handle._claim.parameters)
+    loaded_sample = sample_weights(handle._claim.parameters, names)
     handle.load_state_dict(state)
-    saved = Settings(optimizers, schedulers).texts
-    settings.restore_edits([saved] if is_alone else gather_objects(saved))
+
+    samples = [sample_weights(weights, names) for weights in list_saved_weights(state.get("replicas", {}))]
+    own = Settings(optimizers, schedulers).texts, samples
+    by_rank = [own] if is_alone else gather_objects(own)
+    settings.restore_edits(texts for texts, _ in by_rank)
+    if not is_partial and lies_outside(loaded_sample, [sample for _, each in by_rank for sample in each]):
+        warn_caller(
+            f"ptcollect: the checkpoint's model is not the one that the state of {handle!r} was saved with, and that "
+            "state has replaced its weights. If you have edited the model, stop, and resume without the state. This is "
+            "harmless if your code saves other weights than it trains, such as an EMA",
+            RuntimeWarning,
+        )
 
 
 def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
     """Log that `checkpoint` was written without ptcollect."""
     if handle.pipeline.stateful:
         logging.getLogger("ptcollect").warning(
-            "%s has no state of %r: the pipeline starts from its initial state", checkpoint, handle.pipeline
+            "%s has no state of %r from its last save: the pipeline starts from its initial state",
+            checkpoint,
+            handle.pipeline,
         )
 
 

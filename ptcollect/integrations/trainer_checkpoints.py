@@ -12,7 +12,8 @@ import logging
 import os
 import re
 import zipfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
@@ -51,14 +52,22 @@ def names_run(folder: Path, run: str) -> bool:
     return (folder / _STATE_FILE).exists() and run.encode() in (folder / _STATE_FILE).read_bytes()
 
 
-def place_marker(folder: Path) -> None:
-    """Record that the weights in `folder` have been replaced, so that a state file there is outdated."""
+@contextmanager
+def mark_overwriting(folder: Path) -> Iterator[None]:
+    """Record that the block replaces the weights in `folder`, so that a state file there is outdated."""
+    is_intact = not _find_flaw(folder)
     if (folder / _STATE_FILE).exists():
         (folder / _MARKER).write_text(_digest_file(folder / _STATE_FILE))
+    try:
+        yield
+    except Exception:  # such as a lost device, before any file is written; a truncated one is noticed without a marker
+        if is_intact:
+            remove_marker(folder)
+        raise
 
 
 def remove_marker(folder: Path) -> None:
-    """Undo `place_marker`, if the disk allows that."""
+    """Undo `mark_overwriting`, if the disk allows that."""
     with suppress(OSError):
         (folder / _MARKER).unlink()
 
@@ -87,7 +96,9 @@ def _is_whole(file: Path) -> bool:
         elif file.suffix == ".safetensors":
             safe_open(file, "pt")  # it compares the header with the size
         else:
-            return zipfile.is_zipfile(file)  # torch.save writes the index of its archive last
+            with file.open("rb") as content:  # torch.save writes the index of its archive last
+                is_archive = b"PK".startswith(content.read(2))
+                return zipfile.is_zipfile(content) or not is_archive
     except (OSError, SafetensorError, ValueError):
         return False
     return True

@@ -15,7 +15,7 @@ After a scheduled save the ranks wait once more, so that ``on_save`` finds the w
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -26,25 +26,16 @@ from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.part_files import SUBFOLDER, PendingPart, SaveRecord, remove_parts
 from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state
-from ptcollect.integrations.trainer_checkpoints import names_run, place_marker, remove_marker
+from ptcollect.integrations.trainer_checkpoints import mark_overwriting, names_run, remove_marker
 
-# The record is in this entry of the Trainer's state, which every save rebuilds. A run without ptcollect would copy any
-# other entry into its own checkpoints.
-_CONTROL = "TrainerControl"
+_RECORD_KEY = "ptcollect's id of the save"  # among the callbacks' states, the only free entries of the Trainer's state
 
 
-def read_record(state: Any) -> SaveRecord:
-    """Return the record of the checkpoint from which the Trainer has loaded its `state`."""
-    record = SaveRecord(**state.stateful_callbacks.get(_CONTROL, {}).get(SUBFOLDER, {}))
-    return record if record.step == state.global_step else SaveRecord()  # a subclass may not rebuild the entry
-
-
-def note_record(state: Any, record: SaveRecord | None) -> None:
-    """Put `record` into the Trainer's `state`, or remove the one that is there."""
-    if record is None:
-        state.stateful_callbacks.get(_CONTROL, {}).pop(SUBFOLDER, None)
-    else:
-        state.stateful_callbacks.setdefault(_CONTROL, {})[SUBFOLDER] = record._asdict()
+def take_record(state: Any) -> SaveRecord:
+    """Remove the record from the Trainer's `state`, and return it."""
+    record = SaveRecord(**state.stateful_callbacks.pop(_RECORD_KEY, {}))
+    # A run without ptcollect copies the record of the checkpoint from which it has resumed into its later ones.
+    return record if record.step == state.global_step else SaveRecord()
 
 
 class TrainerSave:
@@ -93,32 +84,33 @@ class TrainerSave:
             undo.callback(wrap_method(trainer, "_save_rng_state", self._save_rank_files))
             undo.callback(wrap_method(trainer.state, "save_to_json", self._save_last_file))
             save()
-        # A subclass may have left out these steps, or caught an error.
-        if self._part is not None and not self._filled_folders and names_run(self._folder, self._record.run):
-            self._add_part(self._folder)
-        self._wait(self._count_barriers())
+        self._wait(self._count_barriers())  # a subclass may have left out either step, or caught an error
 
     def _end_save(self) -> None:
-        if not self._is_scheduled:
-            return
-        self._trainer.accelerator.wait_for_everyone()
-        if self._has_state:
-            if self._filled_folders and self._folder.is_dir():  # a subclass may have staged it without subfolders
-                self._add_part(self._folder)
+        if self._is_scheduled:
+            self._trainer.accelerator.wait_for_everyone()
+        # A subclass may have left out all steps on this rank, or have staged the folder without its subfolders.
+        if self._part is not None and names_run(self._folder, self._record.run):
+            self._add_part(self._folder)
+        if self._is_scheduled and self._has_state:
             self._trainer.accelerator.wait_for_everyone()
 
     def _note_collective(self, store_flos: Any) -> None:
         store_flos()
-        if self._is_requested and getattr(store_flos, "__func__", None) is Trainer.store_flos:
-            self._is_joint = True  # it has gathered from all ranks, so all of them are saving
+        if getattr(store_flos, "__func__", None) is not Trainer.store_flos:
+            return
+        # It has gathered from all ranks, so all of them are saving, but a signal may have met them at different steps.
+        is_same_step = self._part is not None and len(set(gather_objects(self._record.step))) == 1
+        self._is_joint |= self._is_requested or is_same_step
+        self._note_record()
 
     def _save_weights(self, save_model: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        result = save_model(*args, **kwargs)
         output_dir = args[0] if args else kwargs.get("output_dir")
-        if output_dir and Path(output_dir) == self._folder:
-            if self._writes_weights:
-                place_marker(self._folder)
-            self._add_part(self._folder)
+        if not output_dir or Path(output_dir) != self._folder or self._has_last_file:
+            return save_model(*args, **kwargs)
+        with mark_overwriting(self._folder) if self._writes_weights else nullcontext():
+            result = save_model(*args, **kwargs)
+        self._add_part(self._folder)
         return result
 
     def _save_rank_files(self, save_rng_state: Callable[..., Any], output_dir: str, *args: Any, **kwargs: Any) -> Any:
@@ -135,7 +127,6 @@ class TrainerSave:
             remove_parts(folder / SUBFOLDER)  # the weights that they belong to have just been replaced
         elif is_checkpoint and not self._filled_folders:
             self._add_part(folder)
-        self._note_record()
         save_to_json(json_path)
         if is_checkpoint:
             self._has_last_file = True
@@ -144,8 +135,9 @@ class TrainerSave:
             self._wait(self._count_barriers())
 
     def _note_record(self) -> None:
-        record = None if self._part is None else self._record._replace(is_joint=self._is_joint)
-        note_record(self._trainer.state, record)
+        take_record(state := self._trainer.state)
+        if self._part is not None:
+            state.stateful_callbacks[_RECORD_KEY] = self._record._replace(is_joint=self._is_joint)._asdict()
 
     def _add_part(self, folder: Path) -> None:
         if self._part is not None and folder not in self._filled_folders:
@@ -163,17 +155,6 @@ class TrainerSave:
         while self._barriers < barriers:
             self._barriers += 1
             self._trainer.accelerator.wait_for_everyone()
-            if self._barriers == 1 and self._has_state:
-                self._add_skipped_parts()
-
-    def _add_skipped_parts(self) -> None:
-        """Add the parts of the ranks on which a subclass has left out the save, unless it has done so on all."""
-        have_parts = gather_objects(bool(self._filled_folders))
-        if all(have_parts) or not any(have_parts):
-            return
-        if not self._filled_folders:
-            self._add_part(self._folder)
-        self._trainer.accelerator.wait_for_everyone()
 
 
 def tolerate_shared_sentinel(save: Callable[[], None]) -> None:

@@ -66,7 +66,9 @@ def check_a_subclass_that_saves_other_weights_resumes_exactly(folder):
             torch._foreach_mul_(list(model.parameters()), 2.0)
 
     train(make_trainer(folder, "diloco", trainer_class=SavesHalves))
-    resumed = train(make_trainer(folder, "diloco"), folder / "checkpoint-4")
+    with record_warnings("the checkpoint's model is not the one.* This is harmless if your code saves other") as caught:
+        resumed = train(make_trainer(folder, "diloco"), folder / "checkpoint-4")
+    assert len(caught) == 1
     assert torch.equal(resumed, train_uninterrupted("diloco"))
 
 

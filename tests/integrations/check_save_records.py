@@ -1,8 +1,8 @@
 """Checks that state is loaded only with the save that wrote it, and that the loss of some of it raises."""
 
-import json
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 import ptcollect as pc
 from benchmarks.harness.trainers import rank
 from ptcollect.integrations import lightning
-from ptcollect.integrations.transformers import SyncCallback
+from ptcollect.integrations.transformers import SyncCallback, find_checkpoint
 from tests.integrations.accelerate_runs import Run
 from tests.integrations.cases import PIPELINES, cases, flatten, gather, record_logs, record_warnings
 from tests.integrations.check_like_off import Selective
@@ -156,7 +156,7 @@ def check_a_skipped_save_leaves_the_folders_alone(folder, overwrites):
         assert torch.equal(resumed, train_uninterrupted("int8"))
 
 
-@cases(subclass=("saves on the first rank alone", "writes all files by hand"))
+@cases(subclass=("saves on the first rank alone", "alone and then waits", "writes all files by hand"))
 def check_a_save_that_leaves_out_the_trainers_steps_has_all_parts(folder, subclass):
     class Unusual(transformers.Trainer):
         def store_flos(self):
@@ -170,9 +170,49 @@ def check_a_save_that_leaves_out_the_trainers_steps_has_all_parts(folder, subcla
                 self._save(path)
                 self._save_optimizer_and_scheduler(path)
                 type(self.state).save_to_json(self.state, path / "trainer_state.json")
+            if "waits" in subclass:
+                self.accelerator.wait_for_everyone()
 
     train(make_trainer(folder, "diloco", trainer_class=Unusual))
     assert torch.equal(resume("Trainer", "diloco", folder / "checkpoint-4"), train_uninterrupted("diloco"))
+
+
+def check_a_subclass_may_write_the_weights_again_after_the_save(folder):
+    class Exporting(transformers.Trainer):
+        def _save_checkpoint(self, model, trial):
+            super()._save_checkpoint(model, trial)
+            self.save_model(folder / f"checkpoint-{self.state.global_step}")
+
+    train(make_trainer(folder, "sqrt8", trainer_class=Exporting))
+    assert find_checkpoint(folder) == str(folder / "checkpoint-8")
+
+
+def check_an_overwrite_that_is_interrupted_just_after_the_weights_is_skipped(folder):
+    class Interrupted(transformers.Trainer):
+        def save_model(self, *args, **kwargs):
+            super().save_model(*args, **kwargs)
+            raise KeyboardInterrupt
+
+    train(make_trainer(folder, "sqrt8"))
+    with suppress(KeyboardInterrupt):
+        make_trainer(folder, "sqrt8", trainer_class=Interrupted, save_steps=8).train()
+    assert find_checkpoint(folder) == str(folder / "checkpoint-4")
+
+
+def check_a_callbacks_save_on_all_ranks_needs_all_parts(folder):
+    trainer = make_trainer(folder, "diloco", save_strategy="no")
+    trainer.add_callback(call_on("on_step_begin", lambda step, _: step == 4 and trainer._save_checkpoint(None, None)))
+    train(trainer)
+    edit_files((folder / "checkpoint-4/ptcollect/group0-rank1-of-2.pt").unlink)
+    with pytest.raises(pc.PipelineError, match="rank 1 needs"):
+        resume("Trainer", "diloco", folder / "checkpoint-4")
+
+
+def check_only_the_members_of_a_group_attach_under_accelerate(folder):
+    run, first = Run("off"), dist.new_group([0])
+    if rank() == 0:
+        pc.integrations.accelerate.attach("int8", run.accelerator, run.model, group=first).remove()
+    assert gather(rank()) == [0, 1]
 
 
 def check_a_save_after_training_has_the_state_and_an_export_names_none(folder):
@@ -181,7 +221,7 @@ def check_a_save_after_training_has_the_state_and_an_export_names_none(folder):
     trainer.save_state()
     trainer._save_checkpoint(trainer.model, None)
     dist.barrier()
-    assert "ptcollect" not in json.loads((folder / "trainer_state.json").read_text())["stateful_callbacks"]
+    assert "ptcollect" not in (folder / "trainer_state.json").read_text()
     steps, sync = [], SyncCallback("int8")
     record = call_on("on_step_begin", lambda *_: steps.append(sync.handle.state["step"]))
     train(make_trainer(folder, sync, record, save_strategy="no"), folder / "checkpoint-4")
@@ -201,6 +241,18 @@ def check_lightning_finds_the_folder_of_a_file_with_another_name(folder, change)
     if "renamed" in change:
         edit_files(shutil.move, folder / "step=4.ckpt.ptcollect", folder / "last.ckpt.ptcollect")
     assert torch.equal(fit_weights(sync, checkpoint=folder / "last.ckpt"), expected)
+
+
+def check_a_lightning_callback_may_nest_its_state(folder):
+    class Nesting(lightning.SyncCallback):
+        def state_dict(self):
+            return {"sync": super().state_dict()}
+
+        def load_state_dict(self, state_dict):
+            super().load_state_dict(state_dict["sync"])
+
+    expected = fit_weights(Nesting(DILOCO, gather=False), ModelCheckpoint(folder, "{step}", save_top_k=-1))
+    assert torch.equal(fit_weights(Nesting(DILOCO), checkpoint=folder / "step=4.ckpt"), expected)
 
 
 def check_lightning_raises_without_the_part_of_another_node(folder):

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots, read_slot, warn_of_first_rank
-from ptcollect.foundation.state.formats import open_checkpoint, read_common
+from ptcollect.foundation.state.formats import list_shards, open_checkpoint, read_common
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot, list_filled, name_slot
 
@@ -75,6 +75,14 @@ def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
     parts = [open_checkpoint(checkpoint[key], shard) for key in ("replicas", "pipeline") if checkpoint.get(key)]
     slots: list[Any] = [parts[0].get(name_slot(rank)) or () for rank in (slot.rank, *range(parts[0]["ranks"]))]
     return [*(each[1]["step"] for each in slots if each[1:]), *(part["step"] for part in parts if "step" in part)]
+
+
+def list_saved_weights(checkpoint: State) -> list[State]:
+    """Return the weights of every replica in `checkpoint`, of any rank and shard, without checking it."""
+    parts = [checkpoint[shard] for shard in list_shards(checkpoint)] or [checkpoint]
+    slots = [slot for part in parts for slot in part.values()]
+    replicas = [slot[0].get(_KEY) for slot in slots if isinstance(slot, (tuple, list)) and slot]
+    return [replica["weights"] for replica in replicas if replica]
 
 
 def replace_steps(checkpoint: Any, step: int) -> Any:
