@@ -36,7 +36,7 @@ MIN_BREAK_EVEN = 1.25  # DiLoCo is not mentioned if it would have to converge fa
 FOR_MUON = 'chain(error_feedback(), bucketize(), compress("sqrt4"), average())'
 _UNDER_MUON = (
     f"Under Muon, attach {FOR_MUON!r} instead of sqrt4, with DDP or HSDP. "
-    "That avoids most of the extra steps, and takes up to 8 more bytes per parameter on a rank."
+    "That avoids about half of the extra steps, and takes up to 8 more bytes per parameter on a rank."
 )
 _WITHOUT_GATHERS = (
     "The model also fits under DDP, with {} GB per GPU. DDP gathers no weights, so without NVLink it can be several "

@@ -52,17 +52,17 @@ class Announcement:
         return {"text": text, "signature": sign(token, text), "protected": True}
 
 
-def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], list[str]]:
+def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], dict[str, int]]:
     """Decode and verify the announcements of a quorum's `participants`.
 
-    Returns the announcements that are validly signed with `token`, and the names of the other processes.
+    Returns the announcements that are validly signed with `token`, and the rounds that each other process claims.
     """
-    accepted, strangers = [], []
+    accepted, strangers = [], {}
     for participant in sorted(participants, key=lambda each: str(each.replica_id)):
         data = participant.data if isinstance(participant.data, dict) else {}
         fields = json.loads(data["text"]) if verify(str(data.get("signature")), token, data.get("text")) else {}
         if fields.get("name") == participant.replica_id and fields.keys() == Announcement.__annotations__.keys():
             accepted.append(Announcement(**fields))
         else:
-            strangers.append(participant.replica_id)
+            strangers[participant.replica_id] = participant.step
     return accepted, strangers

@@ -36,7 +36,8 @@ class Identity:
     trained: bool = False
     """Whether the state came from a checkpoint, or a round has changed the parameters."""
     origin: str = ""
-    """Fingerprint of the weights from which the run began; empty for a joiner, and for a checkpoint without one."""
+    """Three fingerprints of the weights from which the run began: of the trained values, of how the frozen parameters
+    are stored, and of their values. It is empty for a joiner, and for a checkpoint without one."""
 
     def __str__(self) -> str:
         return f"run {self.name!r} ({self.id or 'new'})" if self.name else f"run {self.id or '(new)'}"
@@ -85,7 +86,7 @@ class Identity:
         """Return why `running` may not be the run that this process was to start with ``new=True``, or None."""
         if self.name != running.name:
             difference, fix = "no name", f"pass run={running.name!r}"
-        elif running.origin not in ("", self.origin):
+        elif running.origin and _are_different(self.origin, running.origin):
             difference, fix = "other initial weights", "use the same seed or pretrained weights on all workers"
         elif not running.origin and not self.name:
             difference, fix = (
@@ -98,6 +99,12 @@ class Identity:
             f"the other workers belong to {running}, but it has new=True and {difference}. To join their run, drop "
             f"new=True, or {fix}; for a separate run, start another lighthouse"
         )
+
+
+def _are_different(origin: str, other: str) -> bool:
+    """Return whether two origins prove different weights. Workers may hold one frozen model in different dtypes."""
+    (trained, storage, frozen), (other_trained, other_storage, other_frozen) = origin.split("-"), other.split("-")
+    return trained != other_trained or (storage == other_storage and frozen != other_frozen)
 
 
 def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:

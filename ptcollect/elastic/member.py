@@ -111,10 +111,11 @@ class Rounds:
 
     def _start(self, state: State | None, *, new: bool, patience: float) -> None:
         try:
+            new = self._island.share(new)
             if state is not None:
                 self._resume(dict(state))
             elif new:
-                self._identity = replace(self._identity, origin=self._island.fingerprint_parameters())
+                self._identity = replace(self._identity, origin=self._island.describe_origin())
             else:
                 self._state["step"] = -1  # until it has a state from the others
             self._join(patience)

@@ -33,6 +33,8 @@ def write_file(path: str | os.PathLike[str], content: bytes) -> None:
 def _is_replaceable(path: Path) -> bool:
     if not path.is_file() or not os.access(path, os.W_OK):  # renaming would also replace a read-only file
         return False
+    if not path.stat().st_size:  # nothing can be lost, and the caller may hold it open, as a NamedTemporaryFile
+        return False
     # /dev/stdout may lead to a regular file, whose open descriptor would not follow a replacement.
     while not (is_descriptor := path.parent.resolve().match("/proc/*/fd")) and path.is_symlink():
         path = path.parent / path.readlink()

@@ -14,6 +14,7 @@ from ptcollect.elastic.identity import Identity
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.elastic.test_handover import save
 
+OURS, THEIRS = "o-s-f", "p-s-f"
 RUNNING = Identity(id="a", since=100.0, trained=True)
 SAVED = Identity(id="b", trained=True)
 
@@ -30,8 +31,8 @@ SAVED = Identity(id="b", trained=True)
         pytest.param((5, RUNNING), (9, replace(SAVED, id="a", pipeline="x")), id="the same run, another pipeline"),
         pytest.param((5, replace(SAVED, name="x")), (9, Identity("c", "x", since=1.0)), id="a named run from scratch"),
         pytest.param(
-            (5, replace(SAVED, name="x", origin="o")),
-            (1, Identity("c", "x", since=1.0, origin="p")),
+            (5, replace(SAVED, name="x", origin=OURS)),
+            (1, Identity("c", "x", since=1.0, origin=THEIRS)),
             id="a named run from other weights",
         ),
     ],
@@ -50,20 +51,20 @@ def test_a_worker_from_another_run_may_join_only_if_it_has_not_trained():
 @pytest.mark.parametrize(
     ("name", "their_name", "their_origin", "conflict"),
     [
-        ("", "", "o", None),
-        ("x", "x", "o", None),
+        ("", "", OURS, None),
+        ("x", "x", OURS, None),
         ("x", "x", "", None),
-        ("", "", "p", "other initial weights"),
-        ("x", "x", "p", "other initial weights"),
-        ("", "x", "o", "or pass run='x'"),
-        ("x", "", "o", "belongs to run 'x'"),
-        ("x", "y", "o", "belongs to run 'x'"),
+        ("", "", THEIRS, "other initial weights"),
+        ("x", "x", THEIRS, "other initial weights"),
+        ("", "x", OURS, "or pass run='x'"),
+        ("x", "", OURS, "belongs to run 'x'"),
+        ("x", "y", OURS, "belongs to run 'x'"),
         ("", "", "", "no record of its initial weights"),
     ],
 )
 def test_a_new_job_joins_only_a_run_with_its_name_and_origin(name, their_name, their_origin, conflict):
     running = replace(RUNNING, name=their_name, origin=their_origin)
-    for job in (Identity(name=name, origin="o"), Identity("b", name, since=200.0, origin="o")):
+    for job in (Identity(name=name, origin=OURS), Identity("b", name, since=200.0, origin=OURS)):
         found = job.find_conflict(running)
         assert conflict in found if conflict else found is None
     assert Identity().find_conflict(running) is None  # without new=True
@@ -81,15 +82,16 @@ def test_a_resumed_run_admits_new_workers_by_its_initial_weights(cluster):
 
 
 def test_a_new_job_with_another_frozen_base_is_refused(cluster):
-    def make_model(base):
+    def make_model(base, dtype=None):
         model = make_layer(1.0)
-        model.base = torch.nn.Parameter(torch.full((3,), base), requires_grad=False)
+        model.base = torch.nn.Parameter(torch.full((3,), base, dtype=dtype), requires_grad=False)
         return model
 
     cluster.add(make_model(2.0))
     with pytest.raises(pc.PipelineError, match="other initial weights"):
         cluster.add(make_model(5.0), new=True)
     cluster.add(make_model(2.0), new=True)
+    cluster.add(make_model(2.0, torch.bfloat16), new=True)
 
 
 def test_incompatible_workers_are_rejected_and_logged_and_the_run_continues(cluster, caplog):
