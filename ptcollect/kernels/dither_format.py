@@ -1,7 +1,8 @@
 """The constants of the formats of `sqrt8` and `sqrt4`, whose mathematics is in codecs/dither.py.
 
-The eager code and the Triton kernels read them here, and hop.c repeats them under the same names. Magnitudes are
-handled as the bits of a float32, so the difference of two, their *distance*, is close to the logarithm of their ratio.
+The eager code and the Triton kernels read them here, and dither.h repeats them under the same names. Magnitudes
+are handled as the bits of a float32, so the difference of two, their *distance*, is close to the logarithm of their
+ratio.
 """
 
 from __future__ import annotations
