@@ -2,6 +2,7 @@
  * codecs/dither.py has the mathematics, and dither_format.py explains the constants. */
 
 enum { OCTAVE = 1 << 23, MIN_LARGEST = 15 * OCTAVE, MIN_WIDE = 63 * OCTAVE, MIN_HUGE = 253 * OCTAVE };
+enum { MAX_BLOCKS = 64 /* of a tile */ };
 enum { POWER_2, POWER_4, POWER_8, OUTLIER };
 enum { HASH_FACTOR_1 = 0x2c1b3c6d, HASH_FACTOR_2 = 0x297a2d39, PHASE_BITS = 15 };
 enum { MEAN_4 = 9 * OCTAVE / 2, MEAN_SHIFT = 20, OUTLIER_GAP = 6 * OCTAVE, OUTLIER_SPAN = 28 * OCTAVE };
@@ -33,7 +34,23 @@ INLINE float count_units(int32_t mode, const int kind, const int inverts) {
 #undef UNITS
 }
 
+/* Encoding ------------------------------------------------------------------------------------------------------ */
+
+/* The blocks of a tile. Each step runs on all of them before the next, so that no step waits for a sum or a division,
+ * and the headers of short blocks are computed as a vector. */
+typedef struct {
+    float largest[MAX_BLOCKS]; /* for sqrt4, this and the next two have a sign */
+    uint32_t top[MAX_BLOCKS];
+    float inverse_unit[MAX_BLOCKS], phase[MAX_BLOCKS];
+    int32_t mode[MAX_BLOCKS];
+    /* The rest is for sqrt4 only. */
+    int32_t positive[MAX_BLOCKS], negative[MAX_BLOCKS]; /* the largest magnitude of each sign */
+    uint32_t total[MAX_BLOCKS];                         /* for `hash_block` */
+    int32_t is_fitted[MAX_BLOCKS];                      /* see `Blocks.choose_phases` */
+} Blocks;
+
 INLINE int32_t mask_nonzero(float x) { return -(magnitude(x) > 0); }
+INLINE int32_t measure_distance(float x, int32_t largest) { return (largest - magnitude(x)) & mask_nonzero(x); }
 
 /* `total` is the sum of the block's distances, each times the odd number of its position. */
 INLINE uint32_t hash_block(uint32_t total, int32_t largest) {
@@ -42,9 +59,9 @@ INLINE uint32_t hash_block(uint32_t total, int32_t largest) {
     return (mixed ^ mixed >> 15) * HASH_FACTOR_2;
 }
 
-INLINE float choose_phase(uint32_t hash, int32_t largest, int32_t span, float fitted, int nearest) {
+INLINE float choose_phase(uint32_t hash, int is_centered) {
     const float hashed = (float)(int32_t)(hash >> (32 - PHASE_BITS)) * (2 * MIN_PHASE) + MIN_PHASE;
-    return choose_float((span == 0) | (largest >= MIN_HUGE), fitted, choose_float(nearest, 0.5f, hashed));
+    return choose_float(is_centered, 0.5f, hashed);
 }
 
 INLINE int32_t limit_mode(int32_t mode, int32_t largest, int nearest) {
@@ -56,75 +73,32 @@ INLINE int32_t round_top(int32_t bits, int nearest, const int kind) {
     return (lesser(bits, INFINITE - step) + (int32_t)choose(nearest, step / 2, step - 1)) & -step;
 }
 
-INLINE int lacks_codes(int32_t largest) { return (largest < MIN_LARGEST) | (largest >= INFINITE); }
-
-INLINE uint32_t build_header(int32_t largest, uint32_t top, int32_t mode, float phase, const int kind) {
-    const Layout *layout = get_layout(kind);
-    const int32_t index = (int32_t)(phase * (float)layout->phases);
-    const uint32_t header = top | mode << layout->mode_shift | index << layout->phase_shift;
-    return choose(largest >= INFINITE, QUIET_NAN, choose(largest < MIN_LARGEST, 0, header));
-}
-
-/* The code of `value`, which is in units, for the power 2**`roots`. Its `root` may be off by less than 1/2. */
-INLINE int32_t round_to_code(float value, float root, float phase, const int roots) {
-    const float nearest = (float)(int32_t)(root + (0.5f - phase));
-    float threshold = nearest + phase;
-    threshold *= threshold;
-    if (roots > 1) threshold *= threshold;
-    if (roots > 2) threshold *= threshold;
-    const float code = nearest + choose_float(fabsf(value) > threshold, 1, 0);
-    return (int32_t)from_bits(to_bits(code) | (to_bits(value) & 1u << 31));
-}
-
-INLINE void round_to_sqrt8(const float *v, int32_t *codes, int64_t n, float inverse_unit, float phase,
-                           const int roots) {
-    EACH(n) {
-        const float value = v[i] * inverse_unit;
-        float root = sqrtf(fabsf(value));
-        if (roots > 1) root = sqrtf(root);
-        if (roots > 2) root = sqrtf(root);
-        codes[i] = round_to_code(value, root, phase, roots);
-    }
-}
-
-/* Write the codes of a block and return its header. Narrowing the codes in a loop of their own is faster. */
-INLINE float encode_sqrt8(const float *v, int8_t *codes, int64_t n, int nearest, int32_t *wide_codes) {
-    int32_t largest = 0;
-    uint32_t below_smallest = UINT32_MAX, weights = 0, weighted = 0, odd = 1;
-    EACH(n) { /* the distances are linear in the largest magnitude, so they need no second pass */
-        const int32_t size = magnitude(v[i]);
-        const uint32_t wrapped = (uint32_t)size - 1; /* a zero comes last */
-        largest = MAX(largest, size);
-        below_smallest = MIN(below_smallest, wrapped);
-        weights += odd & mask_nonzero(v[i]);
-        weighted += odd * size;
+INLINE void measure_sqrt8(const float *v, int64_t n, int nearest, Blocks *blocks, int64_t b) {
+    int32_t largest = 0, smallest = INT32_MAX;
+    uint32_t weighted = 0, odd = 1;
+    EACH_UNROLLED(n) { /* the distances are linear in the largest magnitude, so they need no second pass */
+        largest = MAX(largest, magnitude(v[i]));
+        smallest = MIN(smallest, magnitude(v[i]));
+        weighted += odd * magnitude(v[i]);
         odd += 2;
     }
-    const int32_t span = largest - (int32_t)(below_smallest + 1);
-    const uint32_t total = weights * largest - weighted;
+    int32_t span = largest - smallest;
+    uint32_t weights = (uint32_t)n * (uint32_t)n; /* the sum of the first n odd numbers */
+    if (largest && !smallest) { /* zeros have no distance */
+        span = 0, odd = 1;
+        EACH_UNROLLED(n) {
+            span = greater(span, measure_distance(v[i], largest));
+            weights -= odd & ~mask_nonzero(v[i]);
+            odd += 2;
+        }
+    }
     const int32_t mode = limit_mode((span > SQRT8_LAYOUT.span_4) + (span > SQRT8_LAYOUT.span_8), largest, nearest);
-    const int32_t top = round_top(largest, nearest, SQRT8);
-    const float phase = choose_phase(hash_block(total, largest), largest, span, 0.5f, nearest);
-    const float inverse_unit = (float)SQRT8_LAYOUT.units[mode] / from_bits(top);
-    if (lacks_codes(largest)) { EACH(n) wide_codes[i] = 0; }
-    else if (mode == POWER_2) round_to_sqrt8(v, wide_codes, n, inverse_unit, phase, 1);
-    else if (mode == POWER_4) round_to_sqrt8(v, wide_codes, n, inverse_unit, phase, 2);
-    else round_to_sqrt8(v, wide_codes, n, inverse_unit, phase, 3);
-    EACH(n) codes[i] = (int8_t)wide_codes[i];
-    return from_bits(build_header(largest, top, mode, phase, SQRT8));
+    const int is_fitted = (span == 0) | (largest >= MIN_HUGE);
+    blocks->largest[b] = from_bits(largest), blocks->mode[b] = mode;
+    blocks->top[b] = round_top(largest, nearest, SQRT8);
+    blocks->inverse_unit[b] = (float)SQRT8_LAYOUT.units[mode] / from_bits(blocks->top[b]);
+    blocks->phase[b] = choose_phase(hash_block(weights * largest - weighted, largest), nearest | is_fitted);
 }
-
-/* What sqrt4 finds for each block of a tile. */
-typedef struct {
-    int32_t positive[TILE], negative[TILE]; /* the largest magnitude of each sign */
-    int32_t span[TILE], gap[TILE];          /* the largest distance, and the smallest above 0 minus 1 */
-    int32_t power[TILE];                    /* the mode that the distances call for, apart from OUTLIER */
-    uint32_t total[TILE];                   /* for `hash_block` */
-    uint32_t header[TILE];
-    int32_t mode[TILE];
-    float phase[TILE], inverse_unit[TILE];  /* the latter has the top's sign, and is 0 if all codes are */
-    float largest[TILE];                    /* with its sign */
-} Blocks;
 
 INLINE void find_extremes(const float *v, int64_t n, Blocks *blocks, int64_t b) {
     int32_t positive = 0;
@@ -137,124 +111,169 @@ INLINE void find_extremes(const float *v, int64_t n, Blocks *blocks, int64_t b) 
     blocks->negative[b] = (int32_t)(negative & INT32_MAX);
 }
 
-INLINE void measure_distances(const float *v, int64_t n, Blocks *blocks, int64_t b) {
-    const int32_t largest = MAX(blocks->positive[b], blocks->negative[b]);
-    int32_t span = 0;
-    uint32_t gap = UINT32_MAX, total = 0, odd = 1;
-    int64_t sum = 0, nonzero = 0, distant = 0;
-    for (int64_t done = 0; done < n; done += 1 << MEAN_SHIFT) {
-        const int64_t length = MIN(n - done, 1 << MEAN_SHIFT);
-        int32_t part_sum = 0, part_nonzero = 0, part_distant = 0; /* sums of 64 bits would halve the speed */
-        EACH_UNROLLED(length) {
-            const int32_t distance = (largest - magnitude(v[done + i])) & mask_nonzero(v[done + i]);
-            const uint32_t wrapped = (uint32_t)distance - 1; /* a distance of 0 comes last */
-            span = MAX(span, distance);
-            gap = MIN(gap, wrapped);
-            part_sum += lesser(distance, SQRT4_LAYOUT.span_4) >> MEAN_SHIFT;
-            part_nonzero -= mask_nonzero(v[done + i]);
-            part_distant += distance > SQRT4_LAYOUT.span_8;
-            total += (uint32_t)distance * odd;
-            odd += 2;
-        }
-        sum += part_sum, nonzero += part_nonzero, distant += part_distant;
+/* Run a statement for each element `k` of a block, and add its `term` to `sum`. Terms of 64 bits would be slow. */
+#define EACH_TERM(sum, ...)                                                                                       \
+    for (int64_t done = 0; done < n; done += 1 << MEAN_SHIFT) {                                                   \
+        const int64_t length = MIN(n - done, 1 << MEAN_SHIFT);                                                    \
+        int32_t part = 0, term;                                                                                   \
+        EACH_UNROLLED(length) { const int64_t k = done + i; __VA_ARGS__; part += term; }                          \
+        sum += part;                                                                                              \
     }
-    blocks->span[b] = span, blocks->gap[b] = (int32_t)(gap & INT32_MAX);
-    blocks->power[b] = (sum > nonzero * (MEAN_4 >> MEAN_SHIFT)) + (2 * distant > nonzero), blocks->total[b] = total;
+
+/* The mode of a block of sqrt4 that is too wide for the power 2. */
+INLINE int32_t choose_wide_mode(const float *v, int64_t n, int32_t largest, int32_t opposite) {
+    int32_t span = 0;
+    uint32_t gap = UINT32_MAX;
+    int64_t votes = 0; /* for the power 8, minus those against it */
+    EACH_TERM(votes, {
+        const int32_t distance = measure_distance(v[k], largest);
+        const uint32_t wrapped = (uint32_t)distance - 1; /* a distance of 0 comes last */
+        span = MAX(span, distance);
+        gap = MIN(gap, wrapped);
+        term = 2 * (distance > SQRT4_LAYOUT.span_8) + mask_nonzero(v[k]);
+    })
+    const int is_alone = (gap >= OUTLIER_GAP) & (opposite != largest);
+    if (is_alone & (span <= OUTLIER_SPAN)) return OUTLIER;
+    return votes > 0 ? POWER_8 : POWER_4;
 }
 
-INLINE float fit_phase(float size) {
-    const float code = (float)(6 + (magnitude(size) > magnitude(6 * 7)) + (magnitude(size) > magnitude(7 * 8)));
-    const int32_t phase = (int32_t)to_bits((size / code - code + 1) * 0.5f);
-    return from_bits(lesser(greater(phase, magnitude(MIN_PHASE)), magnitude(1 - MIN_PHASE)));
+INLINE int has_one_magnitude(const float *v, int64_t n, int32_t largest) {
+    int32_t distances = 0;
+    EACH(n) distances |= measure_distance(v[i], largest);
+    return !distances;
 }
 
-INLINE void choose_header(Blocks *blocks, int64_t b, int nearest) {
-    const int32_t positive = blocks->positive[b], negative = blocks->negative[b], span = blocks->span[b];
+/* Most blocks have the power 2 and a hashed phase, which two sums show. Only the others are read again. */
+INLINE void measure_distances(const float *v, int64_t n, Blocks *blocks, int64_t b) {
+    const int32_t positive = blocks->positive[b], negative = blocks->negative[b], largest = MAX(positive, negative);
+    uint32_t total = 0, odd = 1;
+    int64_t excess = 0; /* of the mean distance over MEAN_4 */
+    EACH_TERM(excess, {
+        const int32_t distance = measure_distance(v[k], largest);
+        term = (lesser(distance, SQRT4_LAYOUT.span_4) - (MEAN_4 & mask_nonzero(v[k]))) >> MEAN_SHIFT;
+        total += (uint32_t)distance * odd;
+        odd += 2;
+    })
+    const int is_flat = total == 0 && largest && has_one_magnitude(v, n, largest);
+    blocks->total[b] = total, blocks->is_fitted[b] = is_flat | (largest >= MIN_HUGE);
+    blocks->mode[b] = excess > 0 ? choose_wide_mode(v, n, largest, MIN(positive, negative)) : POWER_2;
+}
+
+INLINE void choose_sqrt4_header(Blocks *blocks, int64_t b, int nearest) {
+    const int32_t positive = blocks->positive[b], negative = blocks->negative[b];
     const int32_t largest = greater(positive, negative), opposite = lesser(positive, negative);
     const uint32_t hash = hash_block(blocks->total[b], largest), sign = (uint32_t)(positive > negative) << 31;
-
-    const int32_t power = blocks->power[b];
-    const int is_wide = power != POWER_2;
-    const int is_alone = (blocks->gap[b] >= OUTLIER_GAP) & (opposite != largest);
-    const int is_outlier = is_wide & is_alone & (span <= OUTLIER_SPAN);
-    const int32_t mode = limit_mode(choose(is_outlier, OUTLIER, power), largest, nearest);
+    const int32_t mode = limit_mode(blocks->mode[b], largest, nearest);
 
     const int32_t step = 1 << SQRT4_LAYOUT.top_shift;
     const int32_t needed = greater(largest, magnitude(from_bits(opposite) * OPPOSITE_FACTOR));
     const uint32_t noise = (hash & 0xffff) << (SQRT4_LAYOUT.top_shift - 16);
     const uint32_t top = choose(mode == POWER_2, round_top(needed, nearest, SQRT4), largest + noise) & -step;
 
-    const float inverse_unit = count_units(mode, SQRT4, 0) / from_bits(top);
-    const float phase = choose_phase(hash, largest, span, fit_phase(from_bits(largest) * inverse_unit), nearest);
-    blocks->header[b] = build_header(largest, top | sign, mode, phase, SQRT4);
-    blocks->mode[b] = mode, blocks->phase[b] = phase;
-    blocks->inverse_unit[b] = from_bits(choose(lacks_codes(largest), 0, to_bits(inverse_unit) | sign));
-    blocks->largest[b] = from_bits(largest | (sign ^ 1u << 31));
+    blocks->largest[b] = from_bits(largest | (sign ^ 1u << 31)), blocks->mode[b] = mode;
+    blocks->top[b] = top | sign;
+    blocks->inverse_unit[b] = count_units(mode, SQRT4, 0) / from_bits(top | sign);
+    blocks->phase[b] = choose_phase(hash, nearest);
 }
 
-INLINE void round_to_sqrt4(const float *v, int32_t *codes, int64_t n, const Blocks *blocks, int64_t b,
-                           const int roots) {
+/* The first half of encoding a tile. */
+INLINE void measure_blocks(const float *v, int64_t count, int64_t block, const int64_t fixed, int nearest,
+                           Blocks *blocks, const int kind) {
+    if (kind == SQRT8) {
+        EACH_BLOCK(measure_sqrt8(v + first, n, nearest, blocks, b))
+        return;
+    }
+    const int64_t block_count = (count + block - 1) / block;
+    EACH_BLOCK(find_extremes(v + first, n, blocks, b))
+    EACH_BLOCK(measure_distances(v + first, n, blocks, b))
+    EACH(block_count) choose_sqrt4_header(blocks, i, nearest);
+}
+
+INLINE float fit_phase(float size) {
+    const float code = (float)(6 + (size > 6 * 7) + (size > 7 * 8)), phase = (size / code - code + 1) * 0.5f;
+    return MIN(MAX(phase, MIN_PHASE), 1 - MIN_PHASE);
+}
+
+/* The root of the magnitude `size` for the power 2**`roots`, off by less than half a code. */
+INLINE float estimate_root(int32_t size, const int roots, const int kind) {
+    /* Dividing the exponent is off by at most 6 %, which is enough for 8 codes. */
+    if (kind == SQRT4) return from_bits((size >> roots) + (to_bits(1) - (to_bits(1) >> roots)));
+    float root = sqrtf(from_bits(size));
+    if (roots > 1) root = sqrtf(root);
+    return roots > 2 ? sqrtf(root) : root;
+}
+
+/* Write the codes of a block for the power 2**`roots`; see `round_to_codes`. */
+INLINE void round_block(const float *v, int32_t *codes, int64_t n, const Blocks *blocks, int64_t b, const int roots,
+                        const int kind) {
     const float inverse_unit = blocks->inverse_unit[b], phase = blocks->phase[b], largest = blocks->largest[b];
     EACH_UNROLLED(n) {
-        /* Dividing the exponent gives a root that is off by at most 6 %, which is less than half a code. */
         const float value = v[i] * inverse_unit;
-        const float root = from_bits((magnitude(value) >> roots) + (to_bits(1) - (to_bits(1) >> roots)));
-        const int32_t code = round_to_code(value, root, phase, roots);
-        codes[i] = (int32_t)choose(roots > 1 && to_bits(v[i]) == to_bits(largest), -8, code);
+        const int32_t size = magnitude(value), sign = spread_sign(value);
+        const int32_t nearest = (int32_t)(estimate_root(size, roots, kind) + (0.5f - phase));
+        float threshold = (float)nearest + phase;
+        threshold *= threshold;
+        if (roots > 1) threshold *= threshold;
+        if (roots > 2) threshold *= threshold;
+        const int32_t code = ((nearest + (size > (int32_t)to_bits(threshold))) ^ sign) - sign;
+        const int is_top = roots > 1 && to_bits(v[i]) == to_bits(largest);
+        codes[i] = kind == SQRT8 ? code : (int32_t)choose(is_top, -8, lesser(code, 7));
     }
 }
 
-/* Write the codes and headers of a tile. The blocks are short, so each step runs on all of them before the next:
- * their headers are then computed as a vector, and nothing waits for a division. */
-INLINE void encode_sqrt4(const float *v, int8_t *codes, uint16_t *headers, int64_t count, int64_t block,
-                         const int64_t fixed, int nearest, int32_t *wide_codes) {
-    Blocks blocks;
-    const int64_t block_count = (count + block - 1) / block;
-    EACH_BLOCK(find_extremes(v + first, n, &blocks, b))
-    EACH_BLOCK(measure_distances(v + first, n, &blocks, b))
-    EACH(block_count) choose_header(&blocks, i, nearest);
-    EACH(block_count) headers[i] = (uint16_t)(blocks.header[i] >> 16);
-    EACH_BLOCK({
-        if (blocks.inverse_unit[b] == 0) memset(wide_codes + first, 0, 4 * n);
-        else if (blocks.mode[b] == POWER_2) round_to_sqrt4(v + first, wide_codes + first, n, &blocks, b, 1);
-        else if (blocks.mode[b] == POWER_8) round_to_sqrt4(v + first, wide_codes + first, n, &blocks, b, 3);
-        else round_to_sqrt4(v + first, wide_codes + first, n, &blocks, b, 2);
-    })
-    EACH(count) codes[i] = MIN((int8_t)wide_codes[i], 7);
+INLINE int lacks_codes(int32_t largest) { return (largest < MIN_LARGEST) | (largest >= INFINITE); }
+
+INLINE uint32_t build_header(const Blocks *blocks, int64_t b, const int kind) {
+    const Layout *layout = get_layout(kind);
+    const int32_t largest = magnitude(blocks->largest[b]), index = (int32_t)(blocks->phase[b] * (float)layout->phases);
+    const uint32_t header = blocks->top[b] | blocks->mode[b] << layout->mode_shift | index << layout->phase_shift;
+    return choose(largest >= INFINITE, QUIET_NAN, choose(largest < MIN_LARGEST, 0, header));
 }
 
-/* A block's header as the decoder uses it. `offset` is twice the phase, minus 1. */
-typedef struct { float unit, offset; int32_t mode; } Header;
+/* The second half: write the codes of a tile, and its `headers`. */
+INLINE void round_blocks(const float *v, int64_t count, int64_t block, const int64_t fixed, Blocks *blocks,
+                         int32_t *codes, void *headers, const int kind) {
+    EACH_BLOCK({
+        if (lacks_codes(magnitude(blocks->largest[b]))) {
+            EACH(n) codes[first + i] = 0;
+            continue;
+        }
+        if (kind == SQRT4 && blocks->is_fitted[b])
+            blocks->phase[b] = fit_phase(fabsf(blocks->largest[b] * blocks->inverse_unit[b]));
+        if (blocks->mode[b] == POWER_2) round_block(v + first, codes + first, n, blocks, b, 1, kind);
+        else if (blocks->mode[b] == POWER_8) round_block(v + first, codes + first, n, blocks, b, 3, kind);
+        else round_block(v + first, codes + first, n, blocks, b, 2, kind);
+    })
+    const int64_t block_count = (count + block - 1) / block;
+    if (kind == SQRT8) { EACH(block_count) ((float *)headers)[i] = from_bits(build_header(blocks, i, kind)); }
+    else { EACH(block_count) ((uint16_t *)headers)[i] = (uint16_t)(build_header(blocks, i, kind) >> 16); }
+}
 
-INLINE Header read_header(const uint8_t *packet, int64_t index, const int kind) {
+/* Decoding ------------------------------------------------------------------------------------------------------ */
+
+/* The headers of a tile as the decoder uses them. `factor` is alpha units, and `offset` twice the phase minus 1. */
+typedef struct { float factor[MAX_BLOCKS], offset[MAX_BLOCKS]; int32_t mode[MAX_BLOCKS]; } Headers;
+
+INLINE void read_headers(const uint8_t *packet, int64_t first, int64_t count, double alpha, Headers *headers,
+                         const int kind) {
     const Layout *layout = get_layout(kind);
-    const uint32_t bits = to_bits(read_scale(packet, index, kind));
-    const int32_t mode = bits >> layout->mode_shift & 3, phase = bits >> layout->phase_shift & layout->phases;
-    const float offset = (float)(phase - layout->phases / 2) * (float)(2.0 / layout->phases);
-    return (Header){from_bits(bits & -(1 << layout->top_shift)) * count_units(mode, kind, 1), offset, mode};
+    EACH(count) {
+        const uint32_t bits = to_bits(read_scale(packet, first + i, kind));
+        const int32_t mode = bits >> layout->mode_shift & 3, phase = bits >> layout->phase_shift & layout->phases;
+        const float unit = from_bits(bits & -(1 << layout->top_shift)) * count_units(mode, kind, 1);
+        headers->factor[i] = (float)(alpha * (double)unit);
+        headers->offset[i] = (float)(phase - layout->phases / 2) * (float)(2.0 / layout->phases);
+        headers->mode[i] = mode;
+    }
 }
 
 /* The level of a code for the power 2**`roots`; see `Dithered._widen`. */
-INLINE float compute_level(int32_t code, Header header, const int roots, const int kind) {
-    const float level = (fabsf((float)code) + header.offset) * (float)code;
+INLINE float compute_level(int32_t code, float offset, int32_t mode, const int roots, const int kind) {
+    const float level = (fabsf((float)code) + offset) * (float)code;
     if (roots == 1) return level;
-    const float q = fabsf(level), w = (header.offset * header.offset - 1) * 0.25f, third = (float)(1.0 / 3);
+    const float q = fabsf(level), w = (offset * offset - 1) * 0.25f, third = (float)(1.0 / 3);
     const float quadratic = (q + (w * 4 - 4 * third)) * q + ((w * 6 - 4) * w + 2 * third);
     const float cubic = quadratic * q + ((w * 4 - 4) * w + 4 * third) * w;
     const float wide = fabsf(roots == 3 ? cubic : q + w * 2) * level;
-    return choose_float(kind == SQRT4 && code == -8, -count_units(header.mode, kind, 0), wide);
-}
-
-/* The layout of sqrt4: adjacent codes share a byte, with the first in its low half. */
-INLINE void pack_pairs(uint8_t *bytes, const int8_t *codes, int64_t count) {
-    EACH(count / 2) bytes[i] = (uint8_t)((codes[2 * i] & 15) | codes[2 * i + 1] * 16);
-    if (count % 2) bytes[count / 2] = codes[count - 1] & 15;
-}
-
-INLINE void unpack_pairs(const uint8_t *bytes, int8_t *codes, int64_t count) {
-    EACH(count / 2) {
-        codes[2 * i] = (int8_t)(bytes[i] * 16) >> 4;
-        codes[2 * i + 1] = (int8_t)bytes[i] >> 4;
-    }
-    if (count % 2) codes[count - 1] = (int8_t)(bytes[count / 2] * 16) >> 4;
+    return choose_float(kind == SQRT4 && code == -8, -count_units(mode, kind, 0), wide);
 }

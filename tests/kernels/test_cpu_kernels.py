@@ -154,6 +154,20 @@ def test_default_blocks_with_bfloat16_scales_match_eager_bitwise(codec, kind):
     assert_matches_eager(Case(codec, 5001, kind, cuts=(700,)), try_hop)
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+def test_tiles_of_many_tiny_dithered_blocks_match_eager_bitwise(make, kind):
+    assert_matches_eager(Case(make(2), 1501, kind, cuts=(700,)), try_hop)
+
+
+def test_a_block_of_sqrt4_whose_weighted_distances_wrap_to_zero_keeps_its_hashed_phase():
+    """The kernel looks for blocks with one magnitude only where that sum is 0. Here it is 2**30 + 3 * 2**30."""
+    x = torch.tensor([2.0**-64, 2.0**-64, *[2.0**64] * 30]) * 1.1
+    with kernels_off():
+        eager = codecs.sqrt4().encode(x, KEY)
+    assert_same_bits([try_hop(codecs.sqrt4(), Hop(Row.over(x)))], [eager])
+
+
 @pytest.mark.parametrize("form", ["e2m1", "e3m0"])
 @pytest.mark.parametrize("scale", [12.0, 1.0, 1.003, 0.9e-35, 1.1e-35, 2.0**100, LARGEST])
 def test_fp4_rounds_like_the_eager_code_around_every_tie(form, scale):
