@@ -29,7 +29,8 @@ def sqrt8(block: int = 256) -> Codec:
     Equal inputs give equal results, but inputs that differ in one bit get independent errors in that block.
 
     Weights are rounded to the nearest level of p = 2 instead, so that they do not drift when they are sent again. That
-    holds under `local_sgd`, `sync_params`, `broadcast` and FSDP2's ``weights=``, but not for DiLoCo's pseudo-gradients.
+    holds under `local_sgd`, gossip, `sync_params`, `broadcast` and FSDP2's ``weights=``. It does not hold for DiLoCo's
+    pseudo-gradients, or in a direct call of a plain mean, which cannot tell weights from gradients.
 
     The short name ``"sqrt8"`` has no `error_feedback`, and therefore no state.
 

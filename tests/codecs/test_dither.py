@@ -243,6 +243,14 @@ def test_weights_that_are_sent_again_and_again_do_not_drift(text, name, error):
 
 
 @for_both
+def test_gossip_rounds_to_nearest_as_it_does_under_sync_params(codec):
+    weights = [0.02 * draw_values("normal", 4096, seed) for seed in range(2)]
+    first, second = (round_trip(codec._adapt(to_weights=True), weight) for weight in weights)
+    run = pc.simulate(pc.chain(pc.compress(codec), pc.gossip_avg([[0.5, 0.5], [0.5, 0.5]])), weights)
+    torch.testing.assert_close(run.trees[0], weights[0] + (second - first) / 2, rtol=0, atol=1e-7)
+
+
+@for_both
 @pytest.mark.parametrize("order", [1, -1])
 def test_pseudo_gradients_are_dithered_like_gradients(codec, order):
     pipeline = pc.chain(*[pc.diloco(1, outer=pc.sgd(1.0)), pc.compress(codec)][::order], pc.all_gather_avg())
