@@ -138,7 +138,7 @@ def test_each_compilers_build_matches_the_installed_kernels_bitwise(replay_comma
     requests = b"".join(call.request for call in calls)
     output = subprocess.run(replay_command, input=requests, stdout=subprocess.PIPE, check=True).stdout
     bounds = itertools.pairwise(itertools.accumulate((len(call.result) for call in calls), initial=0))
-    may_overflow = kind in ("huge", "any bits", "nonfinite")
+    may_overflow = kind in ("huge", "any bits", "nonfinite", "outliers")  # in fp16
     different = {
         call.name
         for call, (start, stop) in zip(calls, bounds, strict=True)

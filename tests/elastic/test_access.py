@@ -12,6 +12,7 @@ import threading
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 from urllib.request import ProxyHandler, build_opener
 
@@ -20,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.state_server import build_address, download_payload
 from ptcollect.interpreters.runtime import addresses
 from ptcollect.interpreters.runtime.engine import leave
@@ -107,6 +109,21 @@ def test_workers_that_start_together_with_different_tokens_both_raise():
                 start.result(60).close()
     finally:
         server.shutdown()
+
+
+@pytest.mark.parametrize(("own", "theirs", "raises"), [(5, -1, False), (5, 0, False), (0, -1, False), (5, 3, True)])
+def test_a_starting_worker_raises_only_for_a_stranger_that_could_run_too(cluster, own, theirs, raises):
+    crew = pc.lighthouse(cluster.address)
+    crew._client = mock.Mock()
+
+    def answer(name, *, step, data, **_):
+        members = [SimpleNamespace(replica_id=name, step=step, data=data)]
+        return mock.Mock(quorum_id=1, participants=[*members, SimpleNamespace(replica_id="x", step=theirs, data={})])
+
+    crew._client.quorum = answer
+    error = crew.ask(own, Identity().encode(), 0, 0.0).exception(30)
+    crew.close()
+    assert "different token" in str(error) if raises else error is None
 
 
 def join_with_a_token_for_each_rank(rank, n, address):

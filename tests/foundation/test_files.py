@@ -84,6 +84,12 @@ def test_a_link_the_mode_and_the_owner_stay(file):
     assert after.st_ino != before.st_ino
 
 
+def test_an_empty_file_that_the_caller_holds_open_gets_the_content(tmp_path):
+    with (tmp_path / "link.json").open("w+b") as held:
+        write_file(held.name, b"{}")
+        assert held.read() == b"{}"
+
+
 def test_streams_are_written_in_place(file):
     reader, writer = os.pipe()
     with os.fdopen(reader, "rb") as pipe:
