@@ -177,7 +177,7 @@ def test_all_reduce_in_backward_during_local_steps_warns(rank, n, layer):
 
 
 @on_ranks(2, loader=("load_state_dict", "dcp", "set_model_state_dict"))
-def test_loading_weights_without_the_handle_state_warns(rank, n, loader, tmp_path):
+def test_loaded_weights_start_anew_with_or_without_a_reset(rank, n, loader, tmp_path):
     pretrained = build_model(seed=1)
     if loader != "load_state_dict":
         dcp.save({"model": pretrained}, checkpoint_id=tmp_path)
@@ -193,11 +193,11 @@ def test_loading_weights_without_the_handle_state_warns(rank, n, loader, tmp_pat
             model.load_state_dict(pretrained.state_dict())
 
     model, optimizer, _ = attach_new(build_diloco(3))
-    train(model, optimizer, 4)
+    train(model, optimizer, 6)
     for _ in range(2):
-        with expect_one_warning(r"weights were loaded without.*handle.load_state_dict\(\).*handle.reset\(\)"):
-            load_weights(model)
-            train(model, optimizer, 4)
+        load_weights(model)
+        train(model, optimizer, 6)
+        assert_close(model, Reference(n, 3, OUTER_LR, model=pretrained).train(range(6)).models[rank])
 
     model, optimizer, handle = attach_new(build_diloco(3))
     train(model, optimizer, 4)
@@ -255,10 +255,15 @@ def test_manually_assigned_gradients_of_a_sharded_model_warn(rank, n, shape):
 
 
 @on_ranks(4)
-def test_loading_weights_into_a_sharded_model_without_the_handle_state_warns(rank, n):
+def test_weights_that_are_loaded_into_a_sharded_model_start_anew(rank, n):
     wrap = partial(fully_shard, mesh=build_mesh(2, 2))
-    model, optimizer, _ = attach_new(build_diloco(2), wrap=wrap)
-    train(model, optimizer, 9)
-    model.load_state_dict(wrap(build_model(seed=1)).state_dict())
-    with expect_one_warning("weights were loaded without the handle's checkpoint"):
-        train(model, optimizer, 1)
+    results = []
+    for resets in (False, True):
+        model, optimizer, handle = attach_new(build_diloco(2), wrap=wrap)
+        train(model, optimizer, 8)
+        model.load_state_dict(wrap(build_model(seed=1)).state_dict())
+        if resets:
+            handle.reset()
+        train(model, optimizer, 4)
+        results.append([param.to_local() for param in model.parameters()])
+    torch.testing.assert_close(*results, rtol=0, atol=0)

@@ -222,7 +222,7 @@ def test_evaluation_in_the_averaged_context_leaves_fsdp_sharded(rank, n, step):
 
 
 @on_ranks(2, place=("around", "within", "not undone"), steps=(3, 4))
-def test_swapping_weights_for_evaluation_warns_only_if_they_are_not_swapped_back(rank, n, place, steps):
+def test_swapping_weights_for_evaluation_raises_only_if_they_are_not_swapped_back(rank, n, place, steps):
     model = build_model()
     optimizer, handle = start_run(model, steps)
 
@@ -235,12 +235,12 @@ def test_swapping_weights_for_evaluation_warns_only_if_they_are_not_swapped_back
             model.load_state_dict(backup)
 
     outer, inner = (handle.averaged, swap_weights) if place == "within" else (swap_weights, handle.averaged)
-    with record_warnings() as texts:
-        for _ in range(2):
-            with outer(), inner():
-                model.state_dict()
+    for _ in range(2):
+        with outer(), inner():
+            model.state_dict()
+    refusal = pytest.raises(pc.PipelineError, match="was loaded or edited between two steps, and then differed")
+    with refusal if place == "not undone" else nullcontext():
         train(model, optimizer, range(steps, 8))
-    assert ["weights were loaded" in text for text in texts] == [True] * (place == "not undone")
 
 
 class FreezingNorm(nn.Sequential):
@@ -370,20 +370,6 @@ def test_checkpoint_in_the_averaged_context_preserves_empty_shards(rank, n, step
         saved = copy.deepcopy(handle.state_dict(gather=False))
     handle.load_state_dict(saved)
     assert repr(saved) == repr(expected)
-
-
-@on_ranks(2, gather=(True, False))
-def test_state_dict_warns_once_about_weights_loaded_without_the_handle(rank, n, gather):
-    model = build_model()
-    optimizer, handle = start_run(model, steps=1)
-    own = copy.deepcopy(model.state_dict())
-    model.load_state_dict(build_model(seed=1).state_dict())
-    model.load_state_dict(own)
-    handle.state_dict(gather=gather)
-    model.load_state_dict(build_model(seed=1).state_dict())
-    with pytest.warns(RuntimeWarning, match="weights were loaded without the handle's checkpoint"):
-        handle.state_dict(gather=gather)
-    train(model, optimizer, [1])
 
 
 class Closure:

@@ -92,6 +92,29 @@ def test_local_sgd_steps_synchronize_with_the_gpu_only_in_outer_steps(pipeline, 
     run_on_gpus(2, check_local_steps, environment=EAGER, pipeline=pipeline, rounds=rounds)
 
 
+def check_edits(rank, n):
+    model, optimizer, handle = attach_to_new_model("plain", "recipes.diloco(4)")
+    weight = next(model.parameters())
+    for step in range(8):
+        x = make_batch(rank, step).cuda()
+        with findings.capture("host wait") as waits, torch.no_grad():
+            weight.clamp_(-0.9, 0.9)
+            with torch.enable_grad():
+                compute_loss(model, x).backward()
+            optimizer.step()
+        assert bool(waits) == (step % 4 == 3)
+    train(model, optimizer, range(8, 10))
+    optimizer.param_groups[0]["lr"] = 0.0
+    torch.nn.init.zeros_(weight)
+    train(model, optimizer, range(10, 16))
+    assert not weight.any()
+    finish_training(model, handle)
+
+
+def test_a_clamp_in_every_step_waits_for_nothing_and_a_reset_stays():
+    run_on_gpus(2, check_edits, environment=EAGER)
+
+
 def save_with_torch(model, handle, path):
     checkpoint = {"model": model.state_dict(), "sync": handle.state_dict()}
     if dist.get_rank() == 0:

@@ -399,10 +399,13 @@ def check_a_second_fit_starts_from_the_weights_that_lightning_has_loaded(folder)
     assert torch.equal(final, loaded)
 
 
-def check_a_second_fit_warns_of_weights_that_lightning_has_not_loaded(folder):
-    with record_warnings("the weights have changed since the previous fit.* This is harmless if") as caught:
-        fit_again(folder, lambda trainer, module, _: module.net.load_state_dict(Net().state_dict()))
-    assert len(caught) == 1
+def check_a_second_fit_starts_from_a_layer_that_was_initialized_again(folder):
+    def initialize(trainer, module, _):
+        module.net.layers[2].load_state_dict(Net().layers[2].state_dict())
+
+    before, final = fit_again(folder, initialize)
+    assert torch.equal(final[-72:], before[-72:])
+    assert not torch.equal(final, before), "the other layer keeps its momentum"
 
 
 def check_the_other_ranks_may_pass_no_path(folder):

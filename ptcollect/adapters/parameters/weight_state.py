@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import cached_property
 from typing import Literal, TypeAlias, TypeVar
+
+from torch import Tensor
 
 from ptcollect.adapters.attachment import AttachArguments
 from ptcollect.adapters.handle import init_state
@@ -13,6 +16,8 @@ from ptcollect.adapters.parameters.sliced_state import load_slices, restart_gaps
 from ptcollect.adapters.parameters.slices import Slices, can_slice, choose_slices
 from ptcollect.adapters.parameters.tracked_weights import TrackedWeights, compute_frozen_checksums
 from ptcollect.adapters.watch.step_state import is_large
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.modules import drop_frozen
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State, order_stage_states, rename_leaves
@@ -27,7 +32,10 @@ from ptcollect.foundation.state.slices import (
 )
 from ptcollect.interpreters.runtime.engine import release_prefetched
 from ptcollect.interpreters.step.resume import resolve_rank_state
+from ptcollect.transforms.parameters.diloco import OuterRounds
+from ptcollect.transforms.parameters.local_steps import find_delay
 from ptcollect.transforms.parameters.offload import move_to_cpu
+from ptcollect.transforms.parameters.outer import sgd
 
 T = TypeVar("T")
 NewParameters: TypeAlias = Literal["align", "adopt", "defer"]
@@ -45,6 +53,8 @@ class WeightState(TrackedWeights):
         super().__init__(arguments, layout)
         self.state = {}  # until `start`
         self._slices: Slices | None = None
+        self.edited: dict[str, int] = {}
+        """The checksums from which parameters have started anew since the last round."""
 
     def start(self, layout: ModelLayout) -> None:
         """Create the pipeline state. Call this after any change to DDP's process group."""
@@ -52,11 +62,31 @@ class WeightState(TrackedWeights):
         self.state = self._init_parts(self._slices, None, None)
         self.refresh_mirror()
 
-    @property
-    def keeps_global_weights(self) -> bool:
-        """Whether the state holds a copy of the global weights, from which the next round computes the update."""
-        states = order_stage_states(self.pipeline.state_names, self.state)
-        return bool(self.pipeline.find_global_weights(states, self.steps))
+    @cached_property
+    def has_outer_step(self) -> bool:
+        """Whether a round does more with the change of the weights than to average it."""
+        return any(isinstance(stage, OuterRounds) and stage.outer != sgd(1.0) for stage in self.pipeline.all_stages())
+
+    def restart_parameters(self, owner: str, edited: Collection[Tensor]) -> None:
+        """Give the `edited` parameters a fresh state from their values, which the next round compares between ranks.
+
+        Raises:
+            PipelineError: the ranks could not compare them before the next outer step.
+        """
+        ids, states = set(map(id, edited)), order_stage_states(self.pipeline.state_names, self.state)
+        global_weights = self.pipeline.find_global_weights(states, self.steps)
+        params = {name: p for name, p in self.params.items() if id(p) in ids and name in global_weights}
+        if params and (find_delay(self.pipeline) or self._arguments.check != "every_step"):
+            raise PipelineError(
+                f"{owner}: {next(iter(params))!r} was loaded or edited between two steps, and the next round would "
+                "overshoot its new value. With delay= or without check='every_step', call handle.load_state_dict() "
+                "after a load, or handle.finish() before an edit and handle.reset() after it, on all ranks"
+            )
+        self.apply_edits()
+        self._rename_state(dict.fromkeys(params))
+        self.state = self._init_state(self.state)
+        if all(reducer.consensus for reducer in self.pipeline.reducers()):  # under gossip, each rank has its own
+            self.edited |= {name: int(compute_checksum(param)) for name, param in params.items()}
 
     # Tracking changes to the model.
 
@@ -69,7 +99,7 @@ class WeightState(TrackedWeights):
         if moved:  # the new name of a removed parameter is None
             self._rename_state(moved)
             self.last_trained = _rename(self.last_trained, moved)
-            self._checksums = _rename(self._checksums, moved)
+            self._checksums, self.edited = _rename(self._checksums, moved), _rename(self.edited, moved)
         known_ids = set(map(id, before.values()))
         new = {name: param for name, param in params.items() if id(param) not in known_ids}
         if new:
@@ -240,7 +270,7 @@ class WeightState(TrackedWeights):
     def resume_at(self, steps: int, last_trained: dict[str, int], saved: frozenset[str]) -> None:
         """Restore the step counts from a checkpoint. `saved` names the tensors that the checkpoint stores per rank."""
         self.release()
-        self.steps = steps
+        self.steps, self.edited = steps, {}
         self.last_trained = {name: step for name, step in last_trained.items() if name in self.params}
         self._checksums = compute_frozen_checksums({name: p for name, p in self.params.items() if name not in saved})
 

@@ -67,13 +67,16 @@ class _RoundSamples:
 
 
 class RoundGuard(Guard):
-    """A `Guard` that also warns about undone or skipped rounds, communication in local steps, and loaded weights.
+    """A `Guard` that also warns about undone or skipped rounds, and communication in local steps.
 
     It samples the weights in the steps around a round, and reads the samples at the next round, when the host waits for
     the device anyway.
     """
 
-    def __init__(self, claim: Claim, model: nn.Module) -> None:
+    def __init__(
+        self, claim: Claim, model: nn.Module, on_access: Callable[[], None], on_load: Callable[[], None]
+    ) -> None:
+        self._on_access, self._on_load = on_access, on_load
         self._updates, self._is_updating = 0, False
         self._collectives, self._has_communicated = 0, False
         self._collectives_at_step = 0
@@ -87,9 +90,6 @@ class RoundGuard(Guard):
         self._upcoming: Sample | None = None
         self._round: _RoundSamples | None = None
         self._update_start: Sample | None = None
-        self._loads: dict[str, Sample] = {}
-        self._load_witnesses: list[Tensor] = []
-        """The parameters sampled in `_loads`; the model may change between a load and the next step."""
         self._load_hooks = ExitStack()
         self.accesses = 0
         """Grows whenever the model is saved or loaded."""
@@ -105,7 +105,7 @@ class RoundGuard(Guard):
         self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
-        hooks = [partial(call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
+        hooks = [partial(call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._on_load)]
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
                 self._load_hooks.push(watch_state_dict(module, *hooks))
@@ -115,14 +115,8 @@ class RoundGuard(Guard):
         self._load_hooks.close()
 
     def forget(self) -> None:
-        """Drop all samples, after the attachment has loaded weights."""
-        self._upcoming, self._round, self._loads = None, None, {}
-
-    def note_average(self) -> None:
-        """Discard stale weight samples after an unscheduled average of the weights is applied or reverted."""
+        """Drop all samples, after the weights have been loaded or edited, or an unscheduled average has moved them."""
         self._upcoming, self._round = None, None
-        if "after" not in self._loads or self._loads["after"].read().equal(self._loads["before"].read()):
-            self._loads = {}  # there was no load, or a swap that has been undone
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -137,17 +131,16 @@ class RoundGuard(Guard):
 
     # Steps of optimizers.
 
-    def begin_update(self, keeps_global_weights: Callable[[], bool]) -> None:
+    def begin_update(self) -> None:
         """Handle the start of an optimizer step."""
         if self._all_reduces.step_time is None:
             self.before_step(None)
-        self.settle_loads(keeps_global_weights)
         self._update_start = Sample(self._witnesses) if self._round and self._round.is_in_next_step else None
         self._is_updating, self._collectives = True, self._count_collectives()
 
     def end_update(self) -> None:
         """Handle the end of an optimizer step."""
-        self._updates, self._is_updating, self._loads = self._updates + 1, False, {}
+        self._updates, self._is_updating = self._updates + 1, False
         self._note_collectives(self._collectives)
         if self._round is not None and self._update_start is not None:
             self._round.updates.append((self._update_start, Sample(self._witnesses)))
@@ -222,39 +215,6 @@ class RoundGuard(Guard):
                 "module that holds those; if the copy is in its state, name the key in optimizer_state=",
             )
 
-    # Loading of weights.
-
-    def settle_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
-        """Warn if weights were loaded into the model since the last optimizer step, and clear the record of loads.
-
-        The coming step changes the weights, which makes that record stale.
-        """
-        self.report_loads(keeps_global_weights)
-        self._loads = {}
-
-    def report_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
-        """Warn if the model holds weights that were loaded since the last optimizer step."""
-        if "after" in self._loads and keeps_global_weights():
-            before, after = self._loads["before"].read(), self._loads["after"].read()
-            now = Sample(self._load_witnesses).read()
-            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
-            if (now == after).sum() > (now == before).sum():
-                self._loads = {}
-                self._reported.discard("loaded")  # each load is a problem of its own
-                self.warn(
-                    "loaded",
-                    "weights were loaded without the handle's checkpoint, so the next round treats the change as "
-                    "training and overshoots the loaded weights; call handle.load_state_dict() after loading the "
-                    "model, or handle.reset()",
-                )
-
     def _note_access(self) -> None:
         self.accesses += 1
-        # Also when saving, because torch.distributed.checkpoint loads into the result of state_dict().
-        if "before" not in self._loads:
-            self._load_witnesses = self._witnesses
-            self._loads["before"] = Sample(self._load_witnesses)
-
-    def _note_load(self) -> None:
-        if "before" in self._loads:
-            self._loads["after"] = Sample(self._load_witnesses)
+        self._on_access()

@@ -23,9 +23,14 @@ _WITNESSES = 8
 
 def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
     """Choose up to `count` trainable `params` to monitor, evenly spaced and starting from the last parameter."""
-    plain = [p for p in params if p.requires_grad and (type(p) in (Tensor, torch.nn.Parameter) or is_dtensor(p))]
-    usable = [p for p in plain if p.is_leaf and p.is_floating_point() and not p.is_meta and local(p).numel()]
+    usable = [param for param in params if param.requires_grad and is_samplable(param)]
     return usable[:: -max(-(-len(usable) // count), 1)]
+
+
+def is_samplable(param: Tensor) -> bool:
+    """Return whether this rank holds floating-point elements of `param` in plain memory."""
+    is_plain = type(param) in (Tensor, torch.nn.Parameter) or is_dtensor(param)
+    return is_plain and param.is_leaf and param.is_floating_point() and not param.is_meta and local(param).numel() > 0
 
 
 class Sample:

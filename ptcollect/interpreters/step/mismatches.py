@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.errors import CallMismatchError, PeerLostError, TreeMismatchError
+from ptcollect.errors import CallMismatchError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.leaves.tree import sorted_paths
 from ptcollect.interpreters.step.devices import LeafDevices, compare_placements, get_device_type
 
@@ -59,6 +59,8 @@ class Description:
     """See `Proposal.has_buckets`."""
     variables: Sequence[str] = ()
     """See `Caller.variables`."""
+    edited: dict[str, int] = field(default_factory=dict)
+    """See `Caller.edited`."""
     strides: dict[str, Sequence[int]] = field(default_factory=dict)
     """The strides of the leaves that are not contiguous."""
 
@@ -118,7 +120,20 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> Mi
     missing_by_line = {line: _find_missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
     for ranks in lines.values():
         _compare_devices(ranks)
+        _compare_edits(ranks)
     return missing_by_line[tuple(mine.line)]
+
+
+def _compare_edits(described: Sequence[Description]) -> None:
+    first = described[0]
+    for other in described:
+        if differing := first.edited.items() ^ other.edited.items():
+            raise PipelineError(
+                f"{sorted_paths(dict(differing))[0]!r} was loaded or edited between two steps, and then differed "
+                f"between {first.rank} and {other.rank}, so no round can continue from it. Give it the same values on "
+                "all ranks: load the same weights or use the same seed, and call handle.finish() before an edit that "
+                "depends on the weights. After other edits, make the ranks' weights equal and call handle.reset()"
+            )
 
 
 def _find_missing_leaves(described: Sequence[Description], own: Description, name: str) -> MissingLeaves:

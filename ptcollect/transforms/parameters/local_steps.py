@@ -34,7 +34,7 @@ def sends_in_background(pipeline: Pipeline, step: int) -> bool:
 
 def find_send_step(pipeline: Pipeline, step: int) -> int:
     """Return `step` minus the pipeline's delay: an update that is applied at `step` was sent at the returned step."""
-    return step - _find_delay(pipeline)
+    return step - find_delay(pipeline)
 
 
 def are_in_one_round(pipeline: Pipeline, steps: Collection[int]) -> bool:
@@ -44,10 +44,11 @@ def are_in_one_round(pipeline: Pipeline, steps: Collection[int]) -> bool:
 
 def count_steps_to_sync(pipeline: Pipeline) -> int:
     """Return the maximum number of steps until a local update is synchronized, including the step that made it."""
-    return pipeline.period + _find_delay(pipeline)
+    return pipeline.period + find_delay(pipeline)
 
 
-def _find_delay(pipeline: Pipeline) -> int:
+def find_delay(pipeline: Pipeline) -> int:
+    """Return the most steps between sending an update and applying it."""
     return max((schedule.delay for schedule in _list_schedules(pipeline)), default=0)
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from tests.support.lifecycles.program import STEP, Event, Program, Setup
 from tests.support.lifecycles.reference import STATE_DIFFERS, Reference
 
-_EDITS = ("load_weights", "clip_weights", "swap_weights", "prune", "add_layer")
+_EDITS = ("load_weights", "reset_weights", "clip_weights", "swap_weights", "prune", "add_layer")
 
 
 @dataclass
@@ -110,6 +110,9 @@ def _is_defined(event: Event, reference: Reference) -> bool:
             return can_skip and reference.rounds.skipped_in_a_row < 3
         case "step", {"batches": _} if reference.is_attached and not has_rounds:
             return has_handle and setup.wrapper != "ddp_static"  # torch fails if a static graph begins with no_sync
+        case "reset_weights", _ if reference.has_outer_optimizer:
+            # Just after the first step or a clamp, it may count as a part of training.
+            return min(reference.rounds.counts) > 1 and not reference.has_clipped
         case "skip_step", _:
             return _can_skip(reference)
         case "restart", {"fragments": fragments}:

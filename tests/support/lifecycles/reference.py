@@ -14,7 +14,6 @@ from torch import Tensor
 from tests.support.lifecycles.program import BETA, OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
 from tests.support.lifecycles.replica import Replica
 
-WEIGHTS_LOADED = "weights were loaded"
 STATE_DIFFERS = "optimizer state differs"
 DRIFT = "with equal gradients, the replicas differ"
 SAVES_MEMORY = " memory"
@@ -35,6 +34,8 @@ class Rounds:
     global_weights: dict[str, Tensor] = field(default_factory=dict)
     momenta: dict[str, Tensor] = field(default_factory=dict)
     skipped_in_a_row: int = 0
+    edited: set[str] = field(default_factory=set)
+    """The parameters that the loop has replaced since the last step."""
 
     @property
     def steps(self) -> int:
@@ -60,7 +61,7 @@ class Reference:
         """The steps of the last `finish`, and of the checkpoint that was loaded last."""
         self.has_run_round = False
         """Whether the last step has ended with a round."""
-        self._has_discarded = False
+        self._has_discarded = self.has_clipped = False
         self._history: list[str] = []
         """The events since `attach`."""
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
@@ -84,7 +85,6 @@ class Reference:
         """Return the warnings that a failing `event` is expected to issue before it raises."""
         self.warnings = []
         if event.name == "restart":
-            self._give_warning(WEIGHTS_LOADED)
             self._align_steps()
             self._end_run()
         return self.warnings
@@ -162,6 +162,13 @@ class Reference:
                 self.rounds.momenta[name] = torch.zeros_like(value)
                 _assign_value(copies, value)
 
+    def _restart_edited(self) -> None:
+        shared, rounds = self.list_shared(), self.rounds
+        for name in rounds.edited & shared.keys() & rounds.global_weights.keys():
+            rounds.global_weights[name] = shared[name][0].detach().clone()
+            rounds.momenta[name] = torch.zeros_like(rounds.momenta[name])
+        rounds.edited = set()
+
     def _run_round(self, names: list[str]) -> None:
         shared, rounds = self.list_shared(), self.rounds
         means = {name: _compute_mean(shared[name]) for name in names}
@@ -225,8 +232,8 @@ class Reference:
         for replica in self.replicas:
             replica.compute_gradients(batches, math.nan if replica.rank == nan_rank else 1.0)
         if self.has_rounds:
+            self._restart_edited()
             self._add_global_weights()
-            self._give_warning(WEIGHTS_LOADED)
         else:
             self._average_gradients()
         ranks = [replica.rank for replica in self.replicas if replica.rank != skipping_rank]
@@ -254,7 +261,12 @@ class Reference:
 
     def load_weights(self) -> None:
         if self.has_outer_optimizer and self.rounds.started:
-            self.due_warnings.add(WEIGHTS_LOADED)
+            self.rounds.edited |= self.list_shared().keys()
+
+    reset_weights = load_weights
+
+    def clip_weights(self) -> None:
+        self.has_clipped = True
 
     def replace_optimizer(self) -> None:
         self.is_optimizer_new, self._is_optimizer_given = True, False
@@ -271,7 +283,6 @@ class Reference:
             self.averaged_at = self.rounds.steps
 
     def save(self) -> None:
-        self._give_warning(WEIGHTS_LOADED)
         self._align_steps()
         self._was_saved_one_given = self._is_optimizer_given
         self.saved = self.setup, copy.deepcopy(self.rounds), [replica.save_state() for replica in self.replicas]
@@ -282,11 +293,9 @@ class Reference:
         self.rounds.is_postponed = False  # a checkpoint does not record it
         for replica, state in zip(self.replicas, states, strict=True):
             replica.load_state(state)
-        self.due_warnings.discard(WEIGHTS_LOADED)
         self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
 
     def restart(self) -> None:
-        self._give_warning(WEIGHTS_LOADED)
         self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
         self.rounds.is_postponed, self.awaits_saved_optimizer = False, not self._is_optimizer_given
         self.is_optimizer_new, self._is_optimizer_given = False, True
@@ -309,7 +318,6 @@ class Reference:
         self.finish()
         if self.has_rounds and self.list_optimizer_states():
             self.due_warnings.add(STATE_DIFFERS)
-        self.due_warnings.discard(WEIGHTS_LOADED)
         self.is_attached = self.has_handle = False
 
     def reattach(self) -> None:

@@ -169,6 +169,9 @@ class Replica:
     def load_weights(self) -> None:
         self.load_model(self._draw_weights())
 
+    def reset_weights(self) -> None:
+        self._copy_weights(self._draw_weights())
+
     def prune(self) -> None:
         # A fixed mask, because one chosen by magnitude would differ between replicas in mid-round.
         prune.custom_from_mask(self.model.encoder, "weight", torch.arange(HIDDEN * INPUTS).view(HIDDEN, INPUTS) % 3 > 0)

@@ -30,6 +30,7 @@ _MESH_EVENTS: list[Kind] = [
     (3, "restart", {}),
     (2, "finish", {}),
     (2, "load_weights", {}),
+    (2, "reset_weights", {}),
     (1, "replace_optimizer", {}),
     (2, "replace_optimizer", {"optimizer": OPTIMIZERS, "layout": LAYOUTS}),
     (1, "schedule", {}),

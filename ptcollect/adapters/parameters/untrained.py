@@ -1,0 +1,43 @@
+"""`UntrainedParameters`: finds those that require gradients but that nothing trains, as in a moving average."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.leaves.tree import Leaves
+
+
+class UntrainedParameters:
+    """Watches the parameters outside of the optimizers. One that gets a gradient may be updated by hand."""
+
+    def __init__(self) -> None:
+        self._hooks: dict[int, tuple[Tensor, Any]] = {}  # by id
+        self._with_gradient: set[int] = set()
+
+    def select(self, params: Leaves, optimizers: Iterable[Any]) -> Leaves:
+        """Return those of `params` that no optimizer holds, and that have had no gradient since they are watched."""
+        held = {id(param) for optimizer in optimizers for param in list_parameters(optimizer)}
+        outside = {name: param for name, param in params.items() if param.requires_grad and id(param) not in held}
+        known = {name: param for name, param in outside.items() if id(param) in self._hooks}
+        for name in outside.keys() - known.keys():
+            param = outside[name]
+            self._hooks[id(param)] = param, on_gradient(param, partial(_note_gradient, self._with_gradient))
+        return {name: p for name, p in known.items() if id(p) not in self._with_gradient and p.grad is None}
+
+    def stop(self) -> None:
+        """Remove the gradient hooks."""
+        while self._hooks:
+            _, (_, hook) = self._hooks.popitem()
+            hook.remove()
+
+
+@eager
+def _note_gradient(ids: set[int], param: Tensor) -> None:
+    ids.add(id(param))
