@@ -31,7 +31,8 @@ def sqrt4(block: int = 32) -> Codec:
     A block takes the power 4 if the geometric mean of its nonzero elements is below about 1/23 of the largest, where
     none counts as less than 1/512 of it. It takes the power 8 if most of them are below 1/65536. In such blocks, the
     largest element has its own code. Zeros stay zero. A block with only one nonzero magnitude, such as a scalar's, is
-    rounded to the nearest level, which is within 2.4 %. Weights are always rounded to nearest, as by `sqrt8`.
+    rounded to the nearest level, which is within 2.4 %. Weights are always rounded to nearest, as by `sqrt8`. The
+    largest weight of a block is then off by up to 11 %, and so are nearly equal ones, such as the gains of a norm.
 
     The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
     ``"sqrt8"``, so use it only where the link still limits the step.
