@@ -26,6 +26,7 @@ from benchmarks.report.ranks import Layout, PartError, Ranks
 from benchmarks.report.results import Comparison, Results, format_summary
 from benchmarks.report.workload import Workload
 from benchmarks.sync.gpu_report import main
+from ptcollect.foundation.files import write_file
 from ptcollect.measure.collectives import BusRates
 from tests.support.platforms import LOOPBACK, needs_posix
 
@@ -62,7 +63,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     monkeypatch.setattr(sys, "argv", ["gpu_report", *options.split(), str(output)])
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     monkeypatch.setenv("PTCOLLECT_KERNELS", "0")
-    with mock.patch.object(type(output), "write_text", autospec=True, side_effect=type(output).write_text) as write:
+    with mock.patch("benchmarks.report.parts.write_file", side_effect=write_file) as write:
         assert main() == 1
 
     report = output.read_text()
@@ -77,7 +78,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     assert [check[0] for check in checks] == ["ok"] * 4
     assert float(checks[0][1]) < 1e-6 < float(checks[1][1]) < float(checks[2][1]) < float(checks[3][1])
 
-    drafts = [call.args[1] for call in write.call_args_list]
+    drafts = [call.args[1].decode() for call in write.call_args_list]
     assert any("has not finished" in each and "| plain DDP" in each and "| enlarge" not in each for each in drafts)
     assert "has not finished" not in report
     printed = capsys.readouterr().out
