@@ -7,6 +7,8 @@ import itertools
 import os
 from contextlib import suppress
 from dataclasses import replace
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import torch.distributed as dist
@@ -14,10 +16,9 @@ import torch.distributed as dist
 
 def open_checkpoint_reader(path: str | os.PathLike[str]) -> Any:
     """Return a ``StorageReader`` for a path or a URL, whose metadata also covers a save without collectives."""
-    from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader  # slow to import
-    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.filesystem import FileSystemReader  # slow to import
 
-    reader: Any = FsspecReader(path) if "://" in os.fspath(path) else FileSystemReader(path)
+    reader: Any = _open_url(path) if "://" in os.fspath(path) else FileSystemReader(path)
     try:
         metadata = reader.read_metadata()
     except FileNotFoundError:
@@ -26,6 +27,11 @@ def open_checkpoint_reader(path: str | os.PathLike[str]) -> Any:
         metadata = _merge_metadata(parts)
     reader.read_metadata = lambda: metadata  # each load asks again
     return reader
+
+
+def _open_url(url: str | os.PathLike[str]) -> Any:
+    names = [f"torch.distributed.checkpoint.{prefix}fsspec_filesystem" for prefix in ("", "_")]  # private at first
+    return import_module(next(filter(find_spec, names))).FsspecReader(url)
 
 
 def _read_metadata_of_ranks(reader: Any) -> list[Any]:
