@@ -3,6 +3,7 @@
 import threading
 from dataclasses import dataclass
 
+import fsspec
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -75,11 +76,12 @@ def test_a_save_without_collectives_is_read_from_a_url_at_any_world_size(tmp_pat
 
 def save_and_read_url(rank, n, folder):
     dcp.save({"sync": pc.consolidate(SYNC, make_state(6), gather=False)}, checkpoint_id=folder)
-    return read_mean_residual(rank, n, folder, "sync")
+    fsspec.filesystem("memory").put(str(folder), "bucket/step-1", recursive=True)  # torch cannot write there
+    return read_mean_residual(rank, n, "memory://bucket/step-1", "sync")
 
 
-def test_a_folder_is_read_from_a_url():
-    assert run(1, save_and_read_url, {"folder": "memory://bucket/step-1"}) == [[6, 6]]
+def test_a_folder_is_read_from_a_url(tmp_path):
+    assert run(1, save_and_read_url, {"folder": tmp_path}) == [[6, 6]]
 
 
 def save_and_load_shards(rank, n, folder):
