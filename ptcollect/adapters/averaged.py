@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -13,21 +13,26 @@ from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
 
+_Address: TypeAlias = tuple[torch.device, int]
+
 
 class LocalValues:
     """Copies of tensors of `model` in host memory."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
+        self.pairs: dict[_Address, tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
         self._checksums: list[tuple[Tensor, Tensor]] = []
         """The weights and their checksums, if only buffers have been copied."""
+        self._shown: dict[_Address, Tensor] = {}
+        """The checksums of the tensors at the start of the block, if its edits are to stay."""
+        self._editable: dict[str, _Address] = {}
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Back up `tensor` before it is first overwritten; on a mesh it is overwritten once per dim."""
-        if (key := (tensor.device, tensor.data_ptr())) not in self.pairs:
+        if (key := _locate(tensor)) not in self.pairs:
             self.pairs[key] = tensor, tensor.to("cpu", copy=True)
 
     def keep_side_effects(self) -> None:
@@ -37,6 +42,42 @@ class LocalValues:
         """
         self._modes = _read_modes(self._model)
         self._keep_all([*select_replicated_buffers(self._model).values(), *_list_switching_parameters(self._model)])
+
+    def allow_edits(self, params: Mapping[str, Tensor]) -> None:
+        """Let what is written into `params` from now on outlast `restore`."""
+        addresses = {name: _locate(param) for name, param in params.items() if _is_plain(param)}
+        self._editable = {name: address for name, address in addresses.items() if address in self.pairs}
+        if self._editable:
+            self._shown = {address: compute_checksum(tensor) for address, (tensor, _) in self.pairs.items()}
+
+    def list_edited(self) -> list[str]:
+        """Return the names of the parameters whose edits `restore` leaves in place."""
+        edits = self._find_edits()
+        return [name for name, address in self._editable.items() if address in edits]
+
+    def _find_edits(self) -> set[_Address]:
+        """Return the tensors that have been written, or none unless a parameter is among them.
+
+        A forward pass may change buffers too. But a load or a swap writes them, or an EMA, along with the parameters.
+        """
+        if not self._shown:
+            return set()
+        reshard(self._model)
+        edits = self._find_changed(self._shown)
+        if switching := edits.intersection(map(_locate, _list_switching_parameters(self._model))):
+            edits -= self._find_moved_by_modes(switching)
+        return set() if edits.isdisjoint(self._editable.values()) else edits
+
+    def _find_changed(self, checksums: Mapping[_Address, Tensor]) -> set[_Address]:
+        return {key for key, checksum in checksums.items() if compute_checksum(self.pairs[key][0]) != checksum}
+
+    def _find_moved_by_modes(self, addresses: set[_Address]) -> set[_Address]:
+        """Return those of `addresses` that a change of mode writes. Switching back leaves a rounding error in them."""
+        checksums, modes = {key: compute_checksum(self.pairs[key][0]) for key in addresses}, _read_modes(self._model)
+        _set_modes({module: not mode for module, mode in modes.items()})
+        moved = self._find_changed(checksums)
+        _set_modes(modes)
+        return moved
 
     def keep_buffers(self) -> None:
         """Back up only the buffers, for the case that no tensor was averaged.
@@ -53,12 +94,16 @@ class LocalValues:
         for tensor in filter(_is_plain, tensors):
             self.keep("", local(tensor).data)  # restoring it must not invalidate a graph that awaits backward
 
-    def read(self, value: Any) -> Any:
-        """Return the backup of `value` if it is a tensor that has one, and otherwise `value` itself."""
-        if not isinstance(value, Tensor) or value.is_sparse or not local(value).numel():  # empty ones have no address
-            return value
-        key = value.device, local(value).data_ptr()
-        return self.pairs[key][1] if key in self.pairs else value
+    def make_reader(self) -> Callable[[Any], Any]:
+        """Return a function that maps a tensor to the value that `restore` would give it, and all else to itself."""
+        edits = self._find_edits()
+        backups = {address: value for address, (_, value) in self.pairs.items() if address not in edits}
+
+        def read(value: Any) -> Any:
+            has_address = isinstance(value, Tensor) and not value.is_sparse and local(value).numel()
+            return backups.get(_locate(value), value) if has_address else value
+
+        return read
 
     def restore(self) -> None:
         """Restore the backed-up tensors, and also the train/eval mode if switching it changes the weights."""
@@ -67,23 +112,29 @@ class LocalValues:
         reshard(self._model)
         if any(int(compute_checksum(param)) != int(checksum) for param, checksum in self._checksums):
             return
+        edits = self._find_edits()
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
         if params and self._modes and modes != self._modes:
             before = [int(compute_checksum(param)) for param in params]
             _set_modes(self._modes)
             if before == [int(compute_checksum(param)) for param in params]:
                 _set_modes(modes)
-        for tensor, value in self.pairs.values():
-            tensor.copy_(value)
+        for address, (tensor, value) in self.pairs.items():
+            if address not in edits:
+                tensor.copy_(value)
 
 
-def list_switching_modules(model: nn.Module) -> list[nn.Module]:
+def _locate(tensor: Tensor) -> _Address:
+    return tensor.device, local(tensor).data_ptr()
+
+
+def _list_switching_modules(model: nn.Module) -> list[nn.Module]:
     """Return the modules that override ``train`` or ``eval``, such as LoRA layers that merge their weights."""
     return [each for each in model.modules() if _overrides(each, "train") or _overrides(each, "eval")]
 
 
 def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
-    params = {id(param): param for module in list_switching_modules(model) for param in module.parameters()}
+    params = {id(param): param for module in _list_switching_modules(model) for param in module.parameters()}
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
 
 
@@ -94,7 +145,7 @@ def _list_buffer_owner_parameters(model: nn.Module) -> list[Tensor]:
     """
     buffers = set(map(id, select_replicated_buffers(model).values()))
     owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]
-    switching = set(list_switching_modules(model))  # a merge changes their weights without a load
+    switching = set(_list_switching_modules(model))  # a merge changes their weights without a load
     params = [param for each in owners if each not in switching for param in each.parameters(recurse=False)]
     return [param for param in params if _is_plain(param) and param.is_floating_point()]
 

@@ -13,4 +13,6 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 def compute_checksum(tensor: Tensor) -> Tensor:
     """Return the sum of the bits of this rank's part of `tensor`, on its device."""
     data = local(tensor).detach()
+    if data.is_complex():
+        data = torch.view_as_real(data.resolve_conj())
     return data.view(_INTEGERS[data.itemsize]).sum(dtype=torch.int64)
