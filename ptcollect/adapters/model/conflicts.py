@@ -21,6 +21,7 @@ from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.modules import ddp_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
+from ptcollect.foundation.torch_internals.models import ddp_steps_in_backward
 from ptcollect.foundation.torch_internals.optimizers import is_zero
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.step.shards import check_shards_not_averaged
@@ -180,3 +181,12 @@ def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | Non
                 f"overlap({pipeline.as_typed}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or do not "
                 "wrap the model in DDP"
             )
+
+
+def refuse_optimizer_in_backward(ddps: Iterable[DistributedDataParallel]) -> None:
+    """Raise a PipelineError if one of `ddps`, whose all-reduce a pipeline replaces or follows, steps in its hook."""
+    if any(map(ddp_steps_in_backward, ddps)):
+        raise PipelineError(
+            "attach: DDP runs the optimizers of _apply_optimizer_in_backward within its own all-reduce, so they would "
+            "not step, or step without the pipeline; remove that call, and use optimizer.step() after backward"
+        )

@@ -8,15 +8,16 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from time import monotonic
+from typing import NoReturn
 
 from ptcollect.adapters.parameters.weights import WeightSync
 from ptcollect.adapters.watch.passes import PassCounter
-from ptcollect.errors import CallMismatchError
+from ptcollect.errors import CallMismatchError, PipelineError, PtcollectError
 from ptcollect.foundation.torch_internals import count_collectives
-from ptcollect.interpreters.runtime.control import create_gate
+from ptcollect.interpreters.runtime.control import create_gate, find_flags
 from ptcollect.interpreters.runtime.gate import Gate
 from ptcollect.interpreters.runtime.notices import Obstacle, Progress
 from ptcollect.transforms.parameters.local_steps import find_send_step, sends_in_background
@@ -50,6 +51,7 @@ class Meetings:
         self._find_gate: Callable[[], Gate | None] = weakref.ref(gate) if gate else lambda: None  # it holds the group
         self.announce_end: Callable[[], None] = gate.announce_end if gate else lambda: None
         self._waits_for_all = check == "every_step" or all(each.consensus for each in self._pipeline.reducers())
+        self._compares_calls = check == "every_step" and not self._pipeline.prefetches
         self._collectives = 0
         self._rounds_by_step: dict[int, int] = {}
         """The gate's number of each delayed round in flight, by the step that sent it."""
@@ -128,6 +130,13 @@ class Meetings:
         if (obstacle := gate.meet_for_round()) is None:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
+
+    def refuse_round(self, reason: str) -> NoReturn:
+        """Raise a PipelineError in place of the round for which the ranks have just met."""
+        if self._compares_calls:  # the peers' round then fails too, with an error that quotes this call
+            with suppress(PtcollectError):
+                find_flags(reason, {}, self._weights.run_options["group"])
+        raise PipelineError(reason)
 
     def announce_step(self, step: int) -> None:
         """Notify the peers if the upcoming `step` starts a round that is sent in the background and applied later."""

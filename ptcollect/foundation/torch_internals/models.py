@@ -85,6 +85,11 @@ def ddp_parameters(ddp: Any) -> Sequence[Tensor]:
     return getattr(ddp, "_module_parameters", ()) if hasattr(ddp, "reducer") else ()
 
 
+def ddp_steps_in_backward(ddp: Any) -> bool:
+    """Return whether `ddp` runs optimizers of ``_apply_optimizer_in_backward`` in its communication hook."""
+    return any(hasattr(param, "_in_backward_optimizers") for param in ddp_parameters(ddp))
+
+
 def ddp_bucketed_parameters(ddp: Any) -> list[Tensor]:
     """Return the parameters in the buckets of `ddp`: those that required a gradient when it was built.
 
