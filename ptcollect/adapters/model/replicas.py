@@ -80,15 +80,20 @@ def average_replicas(
     *,
     meter: Meter,
     robust: bool = True,
+    masks: frozenset[str] = frozenset(),
 ) -> None:
     """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`.
 
-    If `robust` is set and `pipeline` has a robust stage, the median is used instead.
+    If `robust` is set and `pipeline` has a robust stage, the median is used instead. Those that are `masks` get the
+    first rank's values.
     """
     reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else average
     for axis, names in find_routes(pipeline, tensors, options["group"]).items():
         mean = chain(bucketize(device_cap=DEVICE_CAP), reducer(axis=axis))
-        combine_tensors(mean, {name: tensors[name] for name in names}, options, before_write, meter=meter)
+        combine_tensors(mean, {name: tensors[name] for name in names - masks}, options, before_write, meter=meter)
+        if masks:
+            copied = {name: tensors[name] for name in names & masks}
+            combine_tensors(broadcast(axis=axis), copied, {"group": options["group"]}, before_write, meter=meter)
 
 
 def broadcast_within_replica(

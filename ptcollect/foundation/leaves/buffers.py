@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 from torch import Tensor, nn
 
 from ptcollect.foundation.leaves.modules import buffers_of
-from ptcollect.foundation.torch_internals.models import ddp_ignored_names, non_persistent_buffers, spectral_norm_buffers
+from ptcollect.foundation.torch_internals.models import (
+    ddp_ignored_names,
+    non_persistent_buffers,
+    pruning_masks,
+    spectral_norm_buffers,
+)
 
 BufferChoice: TypeAlias = "bool | str | Sequence[str] | None"
 """All buffers, no buffers, those that match shell patterns, or None for the default."""
@@ -50,6 +55,13 @@ def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
         return {}
     caches = {id(getattr(part, name, None)) for part in module.modules() for name in non_persistent_buffers(part)}
     return {name: each for name, each in select_buffers(module, copies=True).items() if id(each) not in caches}
+
+
+def find_masks(module: nn.Module | None, tensors: Mapping[str, Tensor]) -> frozenset[str]:
+    """Return the names of those `tensors` that are masks of torch's pruning. The mean of masks is no mask."""
+    parts = module.modules() if module is not None and tensors else ()
+    ids = {id(getattr(part, name, None)) for part in parts for name in pruning_masks(part)}
+    return frozenset(name for name, each in tensors.items() if id(each) in ids)
 
 
 def find_ignored(module: nn.Module) -> set[int]:

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
+from torch.nn.utils.prune import BasePruningMethod
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
@@ -36,6 +37,12 @@ def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
         return ("_u", "_v")
     names = dict(module._parameters.items())  # those of a scripted module cannot be iterated
     return [name[:-4] + side for name in names if name.endswith("_orig") for side in "uv"]
+
+
+def pruning_masks(module: torch.nn.Module) -> Collection[str]:
+    """Return the names of the buffers that the hooks of ``torch.nn.utils.prune`` on `module` itself use as masks."""
+    hooks = module._forward_pre_hooks.values()
+    return [f"{hook._tensor_name}_mask" for hook in hooks if isinstance(hook, BasePruningMethod)]
 
 
 def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
