@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+
 import torch
 from torch import Tensor
 
@@ -10,11 +12,12 @@ from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import connect_ranks
 from ptcollect.adapters.model.replicas import align_replicas, find_differences
-from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.foundation.leaves.buffers import drop_buffers_of, select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.interpreters.runtime.control import gather_counts
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.control import Control
 from ptcollect.transforms.parameters.local_steps import count_steps_to_sync
@@ -34,6 +37,8 @@ class TrackedWeights(Handle):
             send_control(Control(f"attach(optimizer_state=...) with the periods {periods}"), {"group": arguments.group})
         self.deferred: Leaves = {}
         """New parameters that may differ between ranks, until their first step."""
+        self._added_frozen: dict[int, Tensor] = {}
+        """Frozen parameters that were added after `attach`, perhaps on this rank alone, by id. Rounds omit them."""
         self._rank_local = self._find_rank_local(layout)
         self.last_trained: dict[str, int] = {}
         """The last step in which each parameter required a gradient."""
@@ -52,7 +57,19 @@ class TrackedWeights(Handle):
         return {id(layout.parameters[name]) for name in (*names, *differing)}
 
     def _drop_rank_local(self, params: Leaves) -> Leaves:
-        return {name: param for name, param in params.items() if id(param) not in self._rank_local}
+        own = self._rank_local | self._added_frozen.keys()
+        return {name: param for name, param in params.items() if id(param) not in own}
+
+    def select_shared_buffers(self, *, copies: bool = False) -> Leaves:
+        """Return the buffers that the ranks average, or broadcast if `copies` is true."""
+        model = self._arguments.model
+        return drop_buffers_of(model, self._added_frozen, select_buffers(model, self._arguments.buffers, copies=copies))
+
+    def select_added_frozen(self, buffers: Leaves) -> Leaves:
+        """Return the frozen parameters that were added after `attach`, and those `buffers` that came with them."""
+        others = drop_buffers_of(self._arguments.model, self._added_frozen, buffers)
+        params = {name: param for name, param in self.params.items() if id(param) in self._added_frozen}
+        return params | {name: each for name, each in buffers.items() if name not in others}
 
     def _select_ever_trained(self) -> Leaves:
         return {name: param for name, param in self.params.items() if param.requires_grad or name in self.last_trained}
@@ -83,7 +100,7 @@ class TrackedWeights(Handle):
         return {name: param for name, param in params.items() if param.requires_grad or name in unaveraged}
 
     def _select_round_buffers(self) -> Leaves:
-        return select_buffers(self._arguments.model, self._arguments.buffers, copies=self.pipeline.copies)
+        return self.select_shared_buffers(copies=self.pipeline.copies)
 
     def select_own(self) -> Leaves:
         """Return the parameters and buffers that may differ between ranks, which a checkpoint must save per rank."""
@@ -93,11 +110,11 @@ class TrackedWeights(Handle):
     def select_averaged(self) -> Leaves:
         """Return the shared parameters and the buffers that `finish` may average."""
         params = {name: p for name, p in self._drop_rank_local(self.params).items() if has_fractions(p)}
-        return params | select_buffers(self._arguments.model, self._arguments.buffers)
+        return params | self.select_shared_buffers()
 
     def find_diverged(self, caller: str) -> Leaves:
         """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
-        tensors = self.select_averaged()
+        tensors = self.select_averaged() | self._find_added_on_all_ranks(caller)
         changed = self._select_changed_frozen()
         never_trained = self.params.keys() - self._select_ever_trained().keys()
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
@@ -107,6 +124,13 @@ class TrackedWeights(Handle):
         }
         differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
         return {name: tensors[name] for name in differing}
+
+    def _find_added_on_all_ranks(self, caller: str) -> Leaves:
+        """Return the tensors of the added frozen modules, such as an EMA teacher, if all ranks have the same ones."""
+        added = self.select_added_frozen(select_buffers(self._arguments.model, self._arguments.buffers))
+        added = {name: each for name, each in added.items() if has_fractions(each)}
+        digests = gather_counts(caller, [zlib.crc32(repr(sorted(added)).encode())], self._options["group"])
+        return added if len(set(digests)) == 1 else {}
 
     def _select_changed_frozen(self) -> Leaves:
         if not self.has_started:

@@ -14,6 +14,7 @@ from ptcollect.adapters.parameters.slices import Slices, can_slice, choose_slice
 from ptcollect.adapters.parameters.tracked_weights import TrackedWeights, compute_frozen_checksums
 from ptcollect.adapters.watch.step_state import is_large
 from ptcollect.foundation.leaves.modules import drop_frozen
+from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State, order_stage_states, rename_leaves
 from ptcollect.foundation.state.slices import (
@@ -70,10 +71,14 @@ class WeightState(TrackedWeights):
             self._rename_state(moved)
             self.last_trained = _rename(self.last_trained, moved)
             self._checksums = _rename(self._checksums, moved)
-        known_ids = set(map(id, before.values()))
+        shared_names = self._drop_rank_local(before).keys()
+        unfrozen = {key for key, param in self._added_frozen.items() if param.requires_grad}
+        self._added_frozen = {key: p for key, p in self._added_frozen.items() if key in names and key not in unfrozen}
+        known_ids = set(map(id, before.values())) - unfrozen
         new = {name: param for name, param in params.items() if id(param) not in known_ids}
         if new:
             self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()}
+            self._note_added_frozen(new, shared_names | layout.ignored)
         # Before training, a parameter may be replaced by loading or materializing it, which all ranks do alike.
         added = self._drop_rank_local({name: p for name, p in new.items() if self.has_started or name not in before})
         if added and treatment == "align":
@@ -84,6 +89,12 @@ class WeightState(TrackedWeights):
             self._checksums |= compute_frozen_checksums(new)
             self.state = self._init_state(self.state if self.has_started else None)
         return layout
+
+    def _note_added_frozen(self, new: Leaves, known_names: Collection[str]) -> None:
+        """Record which of the `new` parameters other ranks may lack."""
+        if any(param.requires_grad for param in new.values()):
+            return  # all ranks add these, and so the frozen ones beside them, such as an adapter's fixed projection
+        self._added_frozen |= {id(param): param for name, param in new.items() if name not in known_names}
 
     def _rename_state(self, names: dict[str, str | None]) -> None:
         self.state = rename_leaves(self.state, names)
@@ -108,6 +119,8 @@ class WeightState(TrackedWeights):
             self.follow_model("align")
             self.start_from_weights()
             self._checksums = compute_frozen_checksums(self.params)
+        elif any(param.requires_grad for param in self._added_frozen.values()):
+            self.follow_model("align")
         current = {name: self.steps for name, param in self.params.items() if param.requires_grad}
         if self.has_started and not current.keys() <= self.last_trained.keys():
             self.state = self._init_state(self.state)

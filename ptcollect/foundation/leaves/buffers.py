@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import TypeAlias
 
@@ -62,6 +62,16 @@ def find_masks(module: nn.Module | None, tensors: Mapping[str, Tensor]) -> froze
     parts = module.modules() if module is not None and tensors else ()
     ids = {id(getattr(part, name, None)) for part in parts for name in pruning_masks(part)}
     return frozenset(name for name, each in tensors.items() if id(each) in ids)
+
+
+def drop_buffers_of(module: nn.Module, ids: Collection[int], buffers: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return `buffers` without those of the parts of `module` that have only parameters with one of `ids`."""
+    dropped = set[int]()
+    for part in module.modules() if ids and buffers else ():
+        own = set(map(id, part.parameters()))
+        if own and own.issubset(ids):
+            dropped.update(map(id, part.buffers()))
+    return {name: each for name, each in buffers.items() if id(each) not in dropped}
 
 
 def find_ignored(module: nn.Module) -> set[int]:
