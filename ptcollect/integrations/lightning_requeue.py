@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.foundation.torch_internals.methods import wrap_method
@@ -51,8 +52,10 @@ class Requeue:
         end()
 
     def _handle_signal(self, *, can_save: bool) -> None:
-        strategy = self._trainer.strategy
-        votes = torch.tensor([self._received > self._handled, can_save], dtype=torch.int32, device=strategy.root_device)
-        if strategy.reduce(votes, reduce_op="sum").all():
+        device = self._trainer.strategy.root_device
+        votes = torch.tensor([self._received > self._handled, can_save], dtype=torch.int32, device=device)
+        if self._trainer.world_size > 1:
+            dist.all_reduce(votes)  # the strategy's `reduce` would add a barrier
+        if votes.all():
             self._handled += 1
             self._handler(self._number, None)
