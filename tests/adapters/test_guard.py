@@ -9,6 +9,7 @@ import re
 import warnings
 from functools import partial
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -35,7 +36,7 @@ from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 
 SILENT = "the weights keep changing and no synchronization happens"
-UNDONE = "the step after each round undoes that round"
+IGNORED = "SGD computes the weights from its state alone"
 NOT_LOCAL = "steps that should be local communicate"
 
 
@@ -134,8 +135,8 @@ def test_master_weights_outside_the_attached_model_warn(rank, n, copied):
 
 
 @on_ranks(2, key=("shadow", "displacement"))
-def test_unrecognized_weight_copy_in_the_optimizer_state_warns(rank, n, key):
-    """`attach` warns if unrecognized master weights in the optimizer state undo DiLoCo's outer steps.
+def test_unrecognized_weight_copy_in_the_optimizer_state_raises(rank, n, key):
+    """`attach` raises if unrecognized master weights in the optimizer state undo DiLoCo's outer steps.
 
     Listing the state's key in ``optimizer_state=`` fixes the run. If the listed entry is a copy of the weights, outer
     steps update it too. Any other listed entry is averaged, which suffices for local SGD.
@@ -144,7 +145,7 @@ def test_unrecognized_weight_copy_in_the_optimizer_state_warns(rank, n, key):
         (partial(MasterSGD, key=key, dtype=torch.float32), OUTER_LR) if key == "shadow" else (DisplacementSGD, 1.0)
     )
     model, optimizer, _ = attach_new(build_diloco(8, outer_lr), build)
-    with expect_one_warning(f"{UNDONE}.*name the key in optimizer_state=", any):
+    with pytest.raises(pc.PtcollectError, match=f"{IGNORED}.*name the key of that state in optimizer_state="):
         train(model, optimizer, 42)
     model, optimizer, _ = attach_new(build_diloco(8, outer_lr), build, optimizer_state=[key])
     train(model, optimizer, 42)
@@ -228,19 +229,19 @@ def test_replicas_that_drift_despite_equal_gradients_warn(rank, n):
 
 
 @on_ranks(2, problem=("undone", "not_local"))
-def test_misuse_that_begins_late_in_a_run_still_warns(rank, n, problem):
-    """Switching to an incompatible optimizer after 100 correct steps still triggers a warning.
+def test_misuse_that_begins_late_in_a_run_is_still_reported(rank, n, problem):
+    """Switching to an incompatible optimizer after 100 correct steps is still reported.
 
     The misuse checks of `attach` run less often as long as they find no problem, but they never stop.
     """
     model, optimizer, _ = attach_new(build_diloco(8))
     train(model, optimizer, 100)
     if problem == "undone":
-        optimizer, pattern, steps = MasterSGD(model, key="shadow", dtype=torch.float32), UNDONE, 104
+        with pytest.raises(pc.PtcollectError, match=IGNORED):
+            train(model, MasterSGD(model, key="shadow", dtype=torch.float32), 104)
     else:
-        optimizer, pattern, steps = BroadcastingSGD(model), NOT_LOCAL, 20
-    with expect_one_warning(pattern, any):
-        train(model, optimizer, steps)
+        with expect_one_warning(NOT_LOCAL, any):
+            train(model, BroadcastingSGD(model), 20)
 
 
 @on_ranks(4, shape=((4,), (2, 2)))

@@ -3,10 +3,11 @@
 import copy
 
 import lightning.pytorch as pl
+import pytest
 import torch
 
 from ptcollect.integrations.lightning import SyncCallback
-from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated
+from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated, score
 from tests.integrations.lightning_runs import WeightRecorder, fit
 from tests.support.ranks import in_turn
 
@@ -85,6 +86,34 @@ def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
         expected.lerp_(mean, 1 / step if kind == "built_in" else RATE)
     torch.testing.assert_close(final, expected.float())
     assert is_replicated(final)
+
+
+class ExchangingEMA(TensorEMA):
+    """An EMA callback whose weights are in the model from a validation until the next epoch."""
+
+    def exchange(self, module):
+        for tensor, param in zip(self.average, module.parameters(), strict=True):
+            weight = param.detach().clone()
+            param.data.copy_(tensor)
+            tensor.copy_(weight)
+
+    def on_validation_start(self, trainer, module):
+        self.exchange(module)
+
+    def on_train_epoch_start(self, trainer, module):
+        if trainer.current_epoch:
+            self.exchange(module)
+            self.resumed_weights = flatten(module)
+
+
+def check_a_checkpoint_holds_the_ema_that_was_scored(folder):
+    ema, recorder = ExchangingEMA(), WeightRecorder()
+    saver = pl.callbacks.ModelCheckpoint(folder, "{step}", monitor="held_out", save_top_k=-1)
+    fit(SyncCallback(PIPELINES["diloco"]), ema, recorder, saver, validates=True)
+    path, reported = next(iter(saver.best_k_models.items()))
+    saved = torch.load(path, weights_only=False)["state_dict"]
+    assert score(flatten(list(saved.values()))) == pytest.approx(float(reported), rel=1e-5)
+    torch.testing.assert_close(ema.resumed_weights, average(recorder.weights[4]).float())
 
 
 class ThresholdTuner(pl.Callback):

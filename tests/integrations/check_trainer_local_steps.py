@@ -8,6 +8,7 @@ import torch.distributed as dist
 import transformers
 from safetensors.torch import load_file
 
+import ptcollect as pc
 from benchmarks.harness.trainers import rank
 from ptcollect.integrations.transformers import SyncCallback
 from tests.integrations.cases import (
@@ -67,7 +68,7 @@ def check_evaluation_sees_the_mean_and_leaves_training_unchanged(folder):
 
 @cases(swap=("assign", "copy"), averages=(True, False))
 def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, averages):
-    """Check that swapping in other weights for evaluation, as an EMA does, leaves training unchanged or warns.
+    """Check that swapping in other weights for evaluation, as an EMA does, leaves training unchanged.
 
     The Trainer has no event before an evaluation, so the callback swaps them in at the end of the step.
     """
@@ -89,11 +90,7 @@ def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, aver
     callbacks = call_on("on_step_end", swap_in), call_on("on_evaluate", swap_out)
     sync = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
     trainer = make_trainer(folder, sync, *callbacks, save_strategy="no", **EVALUATION)
-    if averages and swap == "copy":
-        with pytest.raises(RuntimeWarning, match=r"changed the weights in on_evaluate.*average_for_evaluation=False"):
-            train(trainer)
-    else:
-        assert torch.equal(train(trainer), train_uninterrupted("diloco"))
+    assert torch.equal(train(trainer), train_uninterrupted("diloco"))
 
 
 def check_edits_during_an_evaluation_right_after_an_outer_step_are_kept(folder):
@@ -106,6 +103,49 @@ def check_edits_during_an_evaluation_right_after_an_outer_step_are_kept(folder):
     trainer.model.register_buffer("threshold", torch.zeros(()))
     train(trainer)
     assert trainer.model.threshold == 2
+
+
+def check_a_rollback_in_on_evaluate_stays_and_is_saved(folder):
+    def roll_back(step, control):
+        if step == 4:
+            trainer.model.load_state_dict(Net().state_dict())
+
+    starts, pipeline = {}, "recipes.local_sgd(3)"
+    record = call_on("on_step_begin", lambda step, _: starts.update({step: flatten(trainer.model)}))
+    trainer = make_trainer(folder, pipeline, call_on("on_evaluate", roll_back), record, **EVALUATION)
+    final = train(trainer)
+    assert torch.equal(starts[4], flatten(Net()))
+    assert torch.equal(train(make_trainer(folder, pipeline, save_strategy="no"), folder / "checkpoint-4"), final)
+
+
+def check_an_edit_on_one_rank_in_on_evaluate_raises_on_all(folder):
+    def edit(step, control):
+        if rank() == 0:
+            trainer.model.layers[2].bias.data.zero_()
+
+    trainer = make_trainer(folder, "diloco", call_on("on_evaluate", edit), save_strategy="no", **EVALUATION)
+    with pytest.raises(pc.PipelineError, match=r"only some ranks have changed 'layers\.2\.bias'"):
+        train(trainer)
+
+
+def check_an_evaluation_on_one_rank_does_not_wait_for_the_others(folder):
+    class LocalTrainer(transformers.Trainer):
+        def evaluate(self, *args, **kwargs):
+            return {}
+
+    evaluate = call_on("on_step_end", lambda step, _: trainer.evaluate() if (step, rank()) == (2, 0) else None)
+    trainer = make_trainer(folder, "diloco", evaluate, trainer_class=LocalTrainer, save_strategy="no")
+    assert torch.equal(train(trainer), train_uninterrupted("diloco"))
+
+
+def check_predict_sees_the_mean(folder):
+    def predict(step, control):
+        if step == 2:
+            expected = score(average(flatten(trainer.model)))
+            assert trainer.predict(trainer.eval_dataset).metrics["test_loss"] == pytest.approx(expected, rel=1e-6)
+
+    trainer = make_trainer(folder, "diloco", call_on("on_step_end", predict), save_strategy="no")
+    assert torch.equal(train(trainer), train_uninterrupted("diloco"))
 
 
 class Merging(torch.nn.Linear):

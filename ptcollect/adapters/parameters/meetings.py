@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from time import monotonic
-from typing import NoReturn
+from typing import Any
 
 from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.adapters.watch.ignored_weights import ignores_weights
 from ptcollect.adapters.watch.passes import PassCounter
 from ptcollect.errors import CallMismatchError, PipelineError, PtcollectError
 from ptcollect.foundation.torch_internals import count_collectives
@@ -131,8 +132,14 @@ class Meetings:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
 
-    def refuse_round(self, reason: str) -> NoReturn:
-        """Raise a PipelineError in place of the round for which the ranks have just met."""
+    def refuse_lost_rounds(self, owner: str, optimizers: Iterable[Any]) -> None:
+        """Raise in place of the round for which the ranks have just met, if one of `optimizers` ignores the weights."""
+        if (optimizer := next(filter(ignores_weights, optimizers), None)) is None:
+            return
+        reason = (
+            f"{owner}: {type(optimizer).__name__} computes the weights from its state alone, so its next step undoes "
+            "every round; name the key of that state in optimizer_state=, or use a gradient pipeline"
+        )
         if self._compares_calls:  # the peers' round then fails too, with an error that quotes this call
             with suppress(PtcollectError):
                 find_flags(reason, {}, self._weights.run_options["group"])

@@ -119,7 +119,7 @@ class TrackedWeights(Handle):
         never_trained = self.params.keys() - self._select_ever_trained().keys()
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
         marks = {
-            name: compute_checksum(tensors[name]).cpu() if name in changed else _NO_CHANGE
+            name: 2 * compute_checksum(tensors[name]).cpu() + 1 if name in changed else _NO_CHANGE
             for name in tensors.keys() & never_trained
         }
         differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
@@ -141,7 +141,7 @@ class TrackedWeights(Handle):
         return {name: frozen[name] for name in sums if name not in unchanged}
 
 
-_NO_CHANGE = torch.zeros((), dtype=torch.int64, device="cpu")
+_NO_CHANGE = torch.zeros((), dtype=torch.int64, device="cpu")  # a change has an odd mark, also one to all zeros
 
 
 def compute_frozen_checksums(params: Leaves) -> dict[str, Tensor]:

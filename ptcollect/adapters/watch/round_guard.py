@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +18,6 @@ from torch import Tensor, nn
 from ptcollect.adapters.model.layout import Claim
 from ptcollect.adapters.watch.guard import Guard
 from ptcollect.adapters.watch.model_check import call_weakly
-from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.torch_internals import at_end_of_backward, count_collectives, graph_task
 from ptcollect.foundation.torch_internals.models import watch_state_dict
@@ -27,26 +25,12 @@ from ptcollect.foundation.torch_internals.models import watch_state_dict
 _WITNESSES = 8  # parameters whose values are sampled
 _LEAST = 12  # the fewest sampled elements with which a parameter is checked separately
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
-_LOST_IN_A_ROW = 3  # rounds before an error
-_LASTING = 0.2  # a round is lost if the next step ends within this share of its length from where it began
 _INTERVALS = {"not local": 16, "undone": 64}  # steps between checks, after they have passed often enough
 _PASSES = {"not local": 16, "undone": 3}
 _ADVICE = (
     "attach has seen no step of a torch.optim.Optimizer that holds these weights. Pass the object whose step() updates "
     "the weights to attach; if there is none, call remove(), and use sync_params after each update"
 )
-_FIX_COPIES = (
-    "If the optimizer holds master weights as its parameters, attach to a module that holds those; if the copy is in "
-    "its state, name the key in optimizer_state="
-)
-
-
-def _starts_from_weights(optimizer: Any, ids: set[int]) -> bool:
-    """Return whether `optimizer` is known to update the weights `ids` from their values, as torch's own do.
-
-    Such a one may still return to its rank's optimum in one step, as LBFGS does.
-    """
-    return type(optimizer).__module__.startswith("torch.") and not ids.isdisjoint(map(id, list_parameters(optimizer)))
 
 
 @dataclass
@@ -80,17 +64,6 @@ class _RoundSamples:
         # Only some parameters may have a copy. One of them alone is less evidence.
         norms = [each.norm(dim=1) for each in torch.split(changes, self.before.sizes, 1) if each.shape[1] >= _LEAST]
         return any(bool(each[0] > 4 * each[1:].max()) for each in norms) if moved.any() else None
-
-    def was_lost(self) -> bool:
-        """Return whether the next step's updates took back nearly all of the round, over all sampled weights."""
-        if self.after is None or self.step_after is None:
-            return False
-        before, after, end = self.before.read(), self.after.read(), self.step_after.read()
-        updated = after + sum(last.read() - first.read() for first, last in self.updates)
-        # An optimizer that clamps or rounds puts a weight back exactly. One that has a copy goes on from there.
-        is_free = (after != before) & (end != before) & (before != self.step_before.read())
-        distance = torch.maximum((end - before).abs(), (updated - before).abs())
-        return bool(distance[is_free].norm() < _LASTING * (after - before)[is_free].norm())
 
 
 class RoundGuard(Guard):
@@ -193,10 +166,13 @@ class RoundGuard(Guard):
 
     # Steps of the pipeline.
 
-    def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
+    def begin_step(
+        self, on_undone: Callable[[], None], *, is_round: bool, precedes_round: bool, is_indirect: bool
+    ) -> None:
         """Run the checks and take the weight samples that are due at the start of a pipeline step.
 
         `is_indirect` means that an optimizer holds tensors that the model does not, such as master weights.
+        `on_undone` is called before the warning of undone rounds, and raises if it can prove the cause.
         """
         if self._is_due("not local"):
             self._check_locality(is_round=is_round)
@@ -207,7 +183,7 @@ class RoundGuard(Guard):
             if is_indirect:  # the loop copies master weights into the model, outside of the optimizer's step
                 last.updates = [(last.after, last.step_after)]
         if is_round:
-            self._check_undoing()
+            self._check_undoing(on_undone)
             self._round = None if self._upcoming is None else _RoundSamples(self._upcoming, Sample(self._witnesses))
         is_due = self._is_due("undone")
         self._upcoming = Sample(self._witnesses) if precedes_round and not is_round and is_due else None
@@ -239,26 +215,18 @@ class RoundGuard(Guard):
             "NaN. Reload a checkpoint on all ranks",
         )
 
-    def _check_undoing(self) -> None:
+    def _check_undoing(self, on_undone: Callable[[], None]) -> None:
         if self._round is not None and (was_undone := self._round.was_undone()) is not None:
-            self._streaks["lost"] = self._streaks["lost"] + 1 if was_undone and self._round.was_lost() else 0
+            is_warning_due = was_undone and self._streaks["undone"] + 1 == _IN_A_ROW["undone"]
+            if is_warning_due and "undone" not in self._reported:
+                on_undone()
             self._tally(
                 "undone",
                 was_undone,
                 "the step after each round undoes that round, so the replicas drift apart; something computes the "
-                f"weights from its own copy. {_FIX_COPIES}",
+                "weights from its own copy. If the optimizer holds master weights as its parameters, attach to a "
+                "module that holds those; if the copy is in its state, name the key in optimizer_state=",
             )
-
-    def explain_lost_rounds(self, optimizers: Iterable[Any]) -> str:
-        """Return a message if one of `optimizers` has taken back several rounds in a row, and otherwise ""."""
-        if self._streaks["lost"] < _LOST_IN_A_ROW:
-            return ""
-        self._streaks["lost"], ids = 0, set(map(id, self._claim.parameters.values()))
-        names = " or ".join(type(each).__name__ for each in optimizers if not _starts_from_weights(each, ids))
-        return names and (
-            f"{self._claim.owner}: the step of {names} has taken the weights back to where they were before each of "
-            f"the last {_LOST_IN_A_ROW} rounds, so no round lasts. {_FIX_COPIES}; otherwise use a gradient pipeline"
-        )
 
     # Loading of weights.
 
