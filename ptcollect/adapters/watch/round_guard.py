@@ -159,10 +159,13 @@ class RoundGuard(Guard):
 
     # Steps of the pipeline.
 
-    def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
+    def begin_step(
+        self, on_undone: Callable[[], None], *, is_round: bool, precedes_round: bool, is_indirect: bool
+    ) -> None:
         """Run the checks and take the weight samples that are due at the start of a pipeline step.
 
         `is_indirect` means that an optimizer holds tensors that the model does not, such as master weights.
+        `on_undone` is called before the warning of undone rounds, and raises if it can prove the cause.
         """
         if self._is_due("not local"):
             self._check_locality(is_round=is_round)
@@ -173,7 +176,7 @@ class RoundGuard(Guard):
             if is_indirect:  # the loop copies master weights into the model, outside of the optimizer's step
                 last.updates = [(last.after, last.step_after)]
         if is_round:
-            self._check_undoing()
+            self._check_undoing(on_undone)
             self._round = None if self._upcoming is None else _RoundSamples(self._upcoming, Sample(self._witnesses))
         is_due = self._is_due("undone")
         self._upcoming = Sample(self._witnesses) if precedes_round and not is_round and is_due else None
@@ -205,8 +208,11 @@ class RoundGuard(Guard):
             "NaN. Reload a checkpoint on all ranks",
         )
 
-    def _check_undoing(self) -> None:
+    def _check_undoing(self, on_undone: Callable[[], None]) -> None:
         if self._round is not None and (was_undone := self._round.was_undone()) is not None:
+            is_warning_due = was_undone and self._streaks["undone"] + 1 == _IN_A_ROW["undone"]
+            if is_warning_due and "undone" not in self._reported:
+                on_undone()
             self._tally(
                 "undone",
                 was_undone,
