@@ -218,3 +218,26 @@ def test_an_added_module_counts_once_it_is_unfrozen(rank, n, pipeline):
     else:
         train(model, optimizer, range(2, 3))
         assert added.weight.eq(0).all()
+
+
+class Merging(nn.Linear):
+    def train(self, mode=True):
+        if mode != self.training:
+            self.weight.data.add_(-1000.0 if mode else 1000.0)  # the way back leaves a rounding error
+        return super().train(mode)
+
+
+@on_ranks(2, returns=(False, True))
+def test_an_evaluation_keeps_an_edit_beside_a_weight_that_a_change_of_mode_moves(rank, n, returns):
+    model = Merging(4, 4)
+    optimizer = build_sgd(model)
+    handle = pc.attach("recipes.local_sgd(4)", model, optimizer)
+    model(torch.full((4,), rank + 1.0)).square().sum().backward()
+    optimizer.step()
+    own = model.weight.detach().clone()
+    with handle.evaluating():
+        model.eval().bias.data.fill_(3)
+        model.train(returns)
+    assert model.weight.equal(own)
+    assert model.bias.eq(3).all()
+    handle.finish()
