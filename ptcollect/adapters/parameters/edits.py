@@ -27,7 +27,7 @@ _ELEMENTS = 64  # of each parameter
 _LEAST_WINDOW = 8  # steps; Lookahead moves the weights back by half of five steps
 _ROUNDING = 1e-6  # of the weights, as when SAM or a schedule-free optimizer undoes a change
 _LEAST_EDIT = 0.01  # of the weights; decay by hand is less, also where nothing else moves them
-_LEAST_CHANGED, _CHANGED_SHARE = 16, 0.9  # of the sampled elements; a clamp leaves most of them alone
+_LEAST_CHANGED, _CHANGED_SHARE = 8, 0.9  # of the sampled elements; a clamp leaves most of them alone
 _REPLACEMENT = 0.75  # of the weights, which a reset exceeds, and a step of Lookahead does not
 
 
@@ -95,11 +95,12 @@ class Edits:
         """
         if self._is_in_step or not self._params:
             return []
-        self._is_in_step, sample = True, self._sample()
-        rows = self._rows
+        self._is_in_step, rows, values = True, self._rows, self._pick_elements()
+        sample = values.nan_to_num(0.0, 0.0, 0.0)
         is_edited = self._find_loads(sample) if self._has_loaded else torch.zeros_like(rows["is_edited"])
         if step > 1:  # the first clamp of a loop may be as large as a reset
             is_edited |= self._find_rewrites(sample)
+        is_edited &= values.isfinite().all(1)  # no state can start from NaN, and a round may repair it
         rows["is_edited"], rows["start"] = rows["is_edited"] | is_edited, sample
         rows["jump"] = _measure(sample - rows["end"]).masked_fill_(is_edited, 0)
         was_written, self._was_written = self._was_written, self._sum_versions() != self._version
@@ -152,6 +153,9 @@ class Edits:
         return sum(map(tensor_version, self._params.values()))
 
     def _sample(self) -> Tensor:
+        return self._pick_elements().nan_to_num_(0.0, 0.0, 0.0)
+
+    def _pick_elements(self) -> Tensor:
         tensors = [local(param).detach() for param in self._params.values()]
         device, parts = tensors[0].device, []
         padding = torch.zeros(_ELEMENTS, dtype=torch.float32, device=device)
@@ -161,7 +165,7 @@ class Edits:
             parts.append(tensor.as_strided((count,), (stride,)).to(device, non_blocking=device.type != "cpu"))
             if count < _ELEMENTS:
                 parts.append(padding[count:])
-        return torch.cat(parts).float().view(-1, _ELEMENTS).nan_to_num_(0.0, 0.0, 0.0)
+        return torch.cat(parts).float().view(-1, _ELEMENTS)
 
 
 def _measure(rows: Tensor) -> Tensor:

@@ -74,8 +74,7 @@ class WeightState(TrackedWeights):
         Raises:
             PipelineError: the ranks could not compare them before the next outer step.
         """
-        ids, states = set(map(id, edited)), order_stage_states(self.pipeline.state_names, self.state)
-        global_weights = self.pipeline.find_global_weights(states, self.steps)
+        ids, global_weights = set(map(id, edited)), self._find_global_weights()
         params = {name: p for name, p in self.params.items() if id(p) in ids and name in global_weights}
         if params and (find_delay(self.pipeline) or self._arguments.check != "every_step"):
             raise PipelineError(
@@ -88,6 +87,15 @@ class WeightState(TrackedWeights):
         self.state = self._init_state(self.state)
         if all(reducer.consensus for reducer in self.pipeline.reducers()):  # under gossip, each rank has its own
             self.edited |= {name: int(compute_checksum(param)) for name, param in params.items()}
+
+    def describe_edits(self) -> dict[str, int]:
+        """Return `edited` for the ranks to compare, with the global weights, which a checkpoint may have replaced."""
+        global_weights = self._find_global_weights() if self.edited else {}
+        names = self.edited.keys() & global_weights.keys()
+        return {name: hash((self.edited[name], int(compute_checksum(global_weights[name])))) for name in names}
+
+    def _find_global_weights(self) -> Leaves:
+        return self.pipeline.find_global_weights(order_stage_states(self.pipeline.state_names, self.state), self.steps)
 
     # Tracking changes to the model.
 

@@ -114,7 +114,7 @@ def _is_defined(event: Event, reference: Reference) -> bool:
             # Just after the first step or a clamp, it may count as a part of training.
             return min(reference.rounds.counts) > 1 and not reference.has_clipped
         case "skip_step", _:
-            return _can_skip(reference)
+            return _can_skip(reference) and not reference.rounds.edited  # a save would then hold the old state
         case "restart", {"fragments": fragments}:
             return can_save and setup.method == "streaming_diloco" and fragments <= setup.every
         case "restart", {"every": every}:
