@@ -51,7 +51,7 @@ EDITS = {
     "load": lambda model: model.load_state_dict(build_model(1).state_dict()),
     "initialize": lambda model: (torch.manual_seed(1), model[0].reset_parameters(), model[2].reset_parameters()),
     "assign": assign_data,
-    "shrink": lambda model: [param.data.mul_(0.2) for param in model.parameters()],
+    "zero": lambda model: [param.data.zero_() for param in model.parameters()],
 }
 
 
@@ -95,7 +95,7 @@ def test_edits_that_differ_between_ranks_raise_on_all_before_the_round(rank, n, 
     train(model, optimizer, rank, range(5))
     torch.manual_seed(rank)
     if edit == "of unequal replicas":
-        model[2].weight.data.mul_(0.1)
+        model[2].weight.data.neg_()
     elif rank == 0 or edit == "with two seeds":
         model[2].reset_parameters()
     train(model, optimizer, rank, range(5, 7))
@@ -145,6 +145,30 @@ def test_a_moving_average_in_the_module_gets_the_plain_mean(rank, n):
     torch.testing.assert_close(average.module[2].weight, torch.stack(gather_objects(expected)).mean(0).float())
 
 
+@on_ranks(2)
+def test_a_load_into_any_layer_of_a_deep_model_stays(rank, n):
+    model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(12)), nn.Linear(8, 4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    pc.attach(DILOCO, model, optimizer)
+    for layer in model:
+        train(model, optimizer, rank, range(2))
+        expected = {name: 1.1 * value for name, value in layer.state_dict().items()}
+        layer.load_state_dict(expected)
+        train(model, optimizer, rank, range(2))
+        assert torch.equal(layer.weight, expected["weight"])
+
+
+@on_ranks(2)
+def test_a_parameter_that_is_updated_from_autograd_grad_gets_the_outer_step(rank, n):
+    model = nn.ParameterList(torch.zeros(1) for _ in range(2))
+    optimizer = torch.optim.SGD([model[0]], 0.1)
+    pc.attach("chain(diloco(2, outer=sgd(2.0)), ring_reduce())", model, optimizer)
+    optimizer.step()
+    model[1].data.sub_(*torch.autograd.grad((rank + 1) * model[1].sum(), model[1]))
+    optimizer.step()
+    assert model[1].item() == -3
+
+
 # Loops whose writes are a part of training. Each runs after a step, with a dict of its own.
 
 
@@ -156,6 +180,16 @@ def clamp(model, step, memory):
 def clamp_from_a_later_step(model, step, memory):
     for param in model.parameters() if step > 9 else ():
         param.clamp_(-0.15, 0.15)
+
+
+def normalize_rarely(model, step, memory):
+    if step % 7 == 6:
+        model[0].weight.copy_(10 * nn.functional.normalize(model[0].weight))
+
+
+def mask_from_a_later_step(model, step, memory):
+    if step > 9:
+        model[0].weight.view(-1)[:-1] = 0  # the sample misses the last element
 
 
 def normalize(model, step, memory):
@@ -175,6 +209,19 @@ def look_ahead(model, step, memory):
     slow = memory.setdefault("slow", [param.clone() for param in model.parameters()])
     for param, each in zip(model.parameters(), slow, strict=True) if step % 5 == 4 else ():
         param.copy_(each.lerp_(param, 0.5))
+
+
+def look_far_ahead(model, step, memory):
+    slow = memory.setdefault("slow", [param.clone() for param in model.parameters()])
+    for param, each in zip(model.parameters(), slow, strict=True) if step == 21 else ():
+        param.copy_(each.lerp_(param, 0.2))
+
+
+def evaluate_other_weights_and_clamp(model, step, memory):
+    weights = {name: param.clone() for name, param in model.named_parameters()}
+    assign_data(model)
+    model.load_state_dict(weights)
+    clamp_from_a_later_step(model, step, memory)
 
 
 def clamp_and_evaluate_other_weights(model, step, memory):
@@ -197,6 +244,7 @@ LOOPS = {
     loop.__name__: loop
     for loop in (
         *(clamp, clamp_from_a_later_step, normalize, decay, add_noise, look_ahead),
+        *(normalize_rarely, mask_from_a_later_step, look_far_ahead, evaluate_other_weights_and_clamp),
         *(clamp_and_evaluate_other_weights, perturb_and_restore, update_the_bias_by_hand),
     )
 }

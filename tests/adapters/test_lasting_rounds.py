@@ -192,6 +192,31 @@ def test_a_frozen_module_on_any_rank_changes_neither_training_nor_resuming(rank,
     assert flatten(resumed.parameters()).equal(flatten(expected.parameters()))
 
 
+@on_ranks(2, pipeline=("recipes.diloco(2)", "chain(streaming_diloco(2, delay=1), ring_reduce())"))
+def test_a_frozen_module_that_all_ranks_add_becomes_equal(rank, n, pipeline):
+    model, optimizer, handle = start(pipeline)
+    train(model, optimizer, range(1))
+    teacher = model[0].teacher = nn.Linear(2, 2).requires_grad_(False)
+    teacher.weight.fill_(rank + 1)
+    train(model, optimizer, range(1, 4))
+    handle.finish()
+    assert teacher.weight.eq(1.5 if "delay" in pipeline else 1).all()
+
+
+@on_ranks(2)
+def test_rows_that_an_embedding_renormalizes_in_an_evaluation_are_no_edit(rank, n):
+    model = nn.Embedding.from_pretrained(torch.ones(4, 4), freeze=False, max_norm=1.0)
+    optimizer = build_sgd(model)
+    handle = pc.attach("recipes.diloco(4)", model, optimizer)
+    model(torch.tensor(rank)).sum().backward()
+    optimizer.step()
+    expected = model.weight.detach().clone()
+    with handle.evaluating(), torch.no_grad():
+        model(torch.tensor([3] * rank, dtype=torch.long))
+    assert model.weight.equal(expected)
+    handle.finish()
+
+
 @on_ranks(2)
 def test_finish_averages_a_teacher_that_all_ranks_have_added(rank, n):
     model, optimizer, handle = start("recipes.diloco(2)")

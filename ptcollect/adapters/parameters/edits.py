@@ -4,10 +4,10 @@ An outer step would multiply such a change, so the state of an edited parameter 
 Many loops also write their weights as a part of training: they clamp, normalize or decay them, or swap others in and
 out again. A few elements of each parameter, sampled around each step, tell the two apart.
 
-A parameter is edited if a state dict has been loaded into it, and has changed it. Other writes are edits if some
-parameter has been rewritten by more than training can explain. Then so is each parameter that has *jumped*: most of it
-has moved, more than twice as far as between the last two steps. One parameter thus decides for all, so that the ranks
-agree although their updates differ. The next round checks that they do.
+A parameter is edited if a loaded state dict has changed it. Other writes are edits if they have *replaced* some
+parameter: set it to zero, or given many of its elements the other sign, which no clamp, norm, mask or decay does. Then
+each parameter is edited that has *jumped*: most of it has moved, more than twice as far as between the last two steps.
+One parameter thus decides for all, so that the ranks agree although their updates differ. The next round checks that.
 """
 
 from __future__ import annotations
@@ -24,25 +24,21 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import tensor_version
 
 _ELEMENTS = 64  # of each parameter
-_LEAST_WINDOW = 8  # steps; Lookahead moves the weights back by half of five steps
 _ROUNDING = 1e-6  # of the weights, as when SAM or a schedule-free optimizer undoes a change
-_LEAST_EDIT = 0.01  # of the weights; decay by hand is less, also where nothing else moves them
 _LEAST_CHANGED, _CHANGED_SHARE = 8, 0.9  # of the sampled elements; a clamp leaves most of them alone
-_REPLACEMENT = 0.75  # of the weights, which a reset exceeds, and a step of Lookahead does not
+_FLIPPED_SHARE = 0.3  # of the signs; new random values change half of them
+_REPLACEMENT = 0.75  # of the weights, which a reset exceeds
 
 
 class Edits:
-    """The samples of the watched parameters, each in a row, on their device.
+    """The samples of the watched parameters, each in a row, on their device."""
 
-    `period` is the number of steps in a round.
-    """
-
-    def __init__(self, period: int) -> None:
-        self._window = max(period, _LEAST_WINDOW)
+    def __init__(self) -> None:
         self._params: Leaves = {}
         self._rows: dict[str, Tensor] = {}
-        """The samples from the start and the end of the last step, from before a load, and from one and two windows
-        ago; the last jump; and whether a parameter is edited."""
+        """The samples from the start and the end of the last step, and from before a load; the last jump; and whether
+        a parameter is edited."""
+        self._is_matrix = torch.zeros(0, dtype=torch.bool, device="cpu")
         self._version, self._was_written, self._is_in_step = 0, True, False
         self._was_accessed = self._has_loaded = False
 
@@ -80,14 +76,16 @@ class Edits:
             return
         sample = self._sample()
         zeros = torch.zeros_like(sample[:, 0])
+        is_matrix = torch.tensor([param.dim() > 1 for param in params.values()], device="cpu")
+        self._is_matrix = is_matrix.to(sample.device, non_blocking=True)
         # Nothing is known of a new parameter's updates, so only a load can edit it before its first.
-        initial = {"start": sample + torch.inf, "end": sample, "before_load": sample, "recent": sample, "older": sample}
+        initial = {"start": sample + torch.inf, "end": sample, "before_load": sample}
         initial |= {"jump": zeros, "is_edited": zeros.bool()}
         for key, new in initial.items():
             known = [new[at] if old is None else rows[key][old].to(new) for at, old in enumerate(positions)]
             self._rows[key] = torch.stack(known)
 
-    def begin_step(self, step: int) -> list[Tensor]:
+    def begin_step(self) -> list[Tensor]:
         """Return the edited parameters, before the first update of a step.
 
         The host waits for a device only if it has seen a write, and none before the last step. It sees none through
@@ -97,31 +95,38 @@ class Edits:
             return []
         self._is_in_step, rows, values = True, self._rows, self._pick_elements()
         sample = values.nan_to_num(0.0, 0.0, 0.0)
-        is_edited = self._find_loads(sample) if self._has_loaded else torch.zeros_like(rows["is_edited"])
-        if step > 1:  # the first clamp of a loop may be as large as a reset
-            is_edited |= self._find_rewrites(sample)
+        was_written, self._was_written = self._was_written, self._sum_versions() != self._version
+        may_wait = sample.is_cpu or self._has_loaded or (self._was_written and not was_written)
+        is_edited = self._find_rewrites(sample, may_wait=may_wait)
+        if self._has_loaded:
+            is_edited |= self._find_loads(sample)
         is_edited &= values.isfinite().all(1)  # no state can start from NaN, and a round may repair it
         rows["is_edited"], rows["start"] = rows["is_edited"] | is_edited, sample
         rows["jump"] = _measure(sample - rows["end"]).masked_fill_(is_edited, 0)
-        was_written, self._was_written = self._was_written, self._sum_versions() != self._version
-        has_loaded, self._has_loaded, self._was_accessed = self._has_loaded, False, False
-        is_worth_waiting = has_loaded or (self._was_written and not was_written)
-        return self.collect() if sample.is_cpu or is_worth_waiting else []
+        self._has_loaded = self._was_accessed = False
+        return self.collect() if may_wait else []
 
     def _find_loads(self, sample: Tensor) -> Tensor:
-        before = self._rows["before_load"]  # a swap that has been undone is no load
-        return _measure(sample - before) > _ROUNDING * _measure(before)
+        # A swap that has been undone is no load. It returns to the weights of the last step, or of the first access.
+        end, before = self._rows["end"], self._rows["before_load"]
+        is_new = _differs(sample, end) & _differs(sample, before)
+        is_rewritten = (sample != end).sum(1) >= _CHANGED_SHARE * ((sample != 0) | (end != 0)).sum(1)
+        return is_new & (is_new & is_rewritten).any()
 
-    def _find_rewrites(self, sample: Tensor) -> Tensor:
+    def _find_rewrites(self, sample: Tensor, *, may_wait: bool) -> Tensor:
         rows, end = self._rows, self._rows["end"]
-        jump, size = _measure(sample - end), _measure(end)
-        changed, nonzero = (sample != end).sum(1), ((sample != 0) | (end != 0)).sum(1)
-        has_jumped = (2 * changed > nonzero) & (jump > 2 * rows["jump"]) & (jump > _ROUNDING * size)
-        is_rewritten = (changed >= _LEAST_CHANGED) & (changed >= _CHANGED_SHARE * nonzero)
-        exceeds_step = jump > 2 * (rows["jump"] + _measure(end - rows["start"]))
-        exceeds_window = (jump > 2 * _measure(end - rows["older"])) & (jump > _LEAST_EDIT * size)
-        is_unexplained = is_rewritten & exceeds_step & (exceeds_window | (jump > _REPLACEMENT * size))
-        return has_jumped & (has_jumped & is_unexplained).any()
+        jump, known = _measure(sample - end), (end != 0).sum(1)
+        is_large = (jump > _REPLACEMENT * _measure(end)) & (jump > 2 * (rows["jump"] + _measure(end - rows["start"])))
+        # Noise flips the signs of a bias too, because it starts at zero.
+        is_flipped = self._is_matrix & ((sample * end < 0).sum(1) >= _FLIPPED_SHARE * known)
+        is_zeroed = known.bool() & ~sample.any(1)
+        if may_wait:  # the sample may have missed all that a mask has left
+            for row in is_zeroed.nonzero().flatten().tolist():
+                is_zeroed[row] = not local(list(self._params.values())[row]).any()
+        is_replaced = is_large & (known >= _LEAST_CHANGED) & (is_flipped | is_zeroed)
+        has_moved = 2 * ((sample != end) & (sample != 0)).sum(1) > (sample != 0).sum(1)  # a mask only writes zeros
+        has_jumped = (has_moved | is_zeroed) & (jump > 2 * rows["jump"]) & _differs(sample, end)
+        return has_jumped & is_replaced.any()
 
     def collect(self) -> list[Tensor]:
         """Return the edited parameters that have not been returned yet. This waits for the device."""
@@ -130,15 +135,12 @@ class Edits:
             self._rows["is_edited"] = torch.zeros_like(self._rows["is_edited"])
         return [param for param, is_edited in zip(self._params.values(), flags, strict=True) if is_edited]
 
-    def end_step(self, step: int) -> None:
+    def end_step(self) -> None:
         """Sample the weights that the optimizers and the pipeline have left."""
         self._is_in_step = False
         if self._params:
-            rows = self._rows
-            rows["end"] = rows["before_load"] = self._sample()
+            self._rows["end"] = self._rows["before_load"] = self._sample()
             self._version, self._was_accessed = self._sum_versions(), False
-            if step % self._window == 0:
-                rows["older"], rows["recent"] = rows["recent"], rows["end"]
 
     @contextmanager
     def ignore_writes(self) -> Iterator[None]:
@@ -155,17 +157,23 @@ class Edits:
     def _sample(self) -> Tensor:
         return self._pick_elements().nan_to_num_(0.0, 0.0, 0.0)
 
+    @torch.no_grad()
     def _pick_elements(self) -> Tensor:
-        tensors = [local(param).detach() for param in self._params.values()]
+        tensors = list(map(local, self._params.values()))
         device, parts = tensors[0].device, []
         padding = torch.zeros(_ELEMENTS, dtype=torch.float32, device=device)
         for tensor in tensors:
-            stride = tensor.numel() // _ELEMENTS | 1  # odd, to reach all columns of a matrix
-            count = min(tensor.numel() // stride, _ELEMENTS)
-            parts.append(tensor.as_strided((count,), (stride,)).to(device, non_blocking=device.type != "cpu"))
+            stride = (size := tensor.numel()) // _ELEMENTS | 1  # odd, to reach all columns of a matrix
+            count = min(size // stride, _ELEMENTS)
+            part = tensor.as_strided((count,), (stride,))
+            parts.append(part if part.device == device else part.to(device, non_blocking=device.type != "cpu"))
             if count < _ELEMENTS:
                 parts.append(padding[count:])
         return torch.cat(parts).float().view(-1, _ELEMENTS)
+
+
+def _differs(rows: Tensor, others: Tensor) -> Tensor:
+    return _measure(rows - others) > _ROUNDING * _measure(others)
 
 
 def _measure(rows: Tensor) -> Tensor:

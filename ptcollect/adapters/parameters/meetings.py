@@ -132,6 +132,11 @@ class Meetings:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
 
+    def start_vote(self, subject: str) -> Callable[[], bool] | None:
+        """Call `Gate.start_vote`; return None if the ranks do not all meet before each round."""
+        gate = self._find_gate()
+        return gate.start_vote(subject) if gate and self._waits_for_all and not self._pipeline.prefetches else None
+
     def refuse_lost_rounds(self, owner: str, optimizers: Iterable[Any]) -> None:
         """Raise in place of the round for which the ranks have just met, if one of `optimizers` ignores the weights."""
         if (optimizer := next(filter(ignores_weights, optimizers), None)) is None:

@@ -16,6 +16,7 @@ from ptcollect.foundation.leaves.buffers import drop_buffers_of, select_buffers,
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.interpreters.runtime.control import gather_counts
 from ptcollect.interpreters.runtime.engine import send_control
@@ -39,6 +40,8 @@ class TrackedWeights(Handle):
         """New parameters that may differ between ranks, until their first step."""
         self._added_frozen: dict[int, Tensor] = {}
         """Frozen parameters that were added after `attach`, perhaps on this rank alone, by id. Rounds omit them."""
+        self._unaligned: set[int] = set()
+        """The ids of those of them that each rank still holds as it has created them."""
         self._rank_local = self._find_rank_local(layout)
         self.last_trained: dict[str, int] = {}
         """The last step in which each parameter required a gradient."""
@@ -70,6 +73,19 @@ class TrackedWeights(Handle):
         others = drop_buffers_of(self._arguments.model, self._added_frozen, buffers)
         params = {name: param for name, param in self.params.items() if id(param) in self._added_frozen}
         return params | {name: each for name, each in buffers.items() if name not in others}
+
+    def select_unaligned(self) -> Leaves:
+        """Return the frozen parameters that were added and not aligned, also those that are not tracked yet."""
+        known = set(map(id, self.params.values())) - self._unaligned
+        params = parameters_of(self._arguments.model)
+        return {name: param for name, param in params.items() if id(param) not in known and not param.requires_grad}
+
+    def align_added(self) -> None:
+        """Align the added frozen parameters, as `attach` does. All ranks must have the same ones, and call this."""
+        added = {name: param for name, param in self.params.items() if id(param) in self._unaligned}
+        align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
+        self._checksums |= compute_frozen_checksums(added)
+        self._unaligned = set()
 
     def _select_ever_trained(self) -> Leaves:
         return {name: param for name, param in self.params.items() if param.requires_grad or name in self.last_trained}
@@ -115,7 +131,7 @@ class TrackedWeights(Handle):
     def find_diverged(self, caller: str) -> Leaves:
         """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
         tensors = self.select_averaged() | self._find_added_on_all_ranks(caller)
-        changed = self._select_changed_frozen()
+        changed = self._select_changed_frozen() | self.select_unaligned()
         never_trained = self.params.keys() - self._select_ever_trained().keys()
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
         marks = {

@@ -12,13 +12,14 @@ from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.hooks import register_tensor_hook
 
 
 class UntrainedParameters:
     """Watches the parameters outside of the optimizers. One that gets a gradient may be updated by hand."""
 
     def __init__(self) -> None:
-        self._hooks: dict[int, tuple[Tensor, Any]] = {}  # by id
+        self._hooks: dict[int, tuple[Tensor, list[Any]]] = {}  # by id
         self._with_gradient: set[int] = set()
 
     def select(self, params: Leaves, optimizers: Iterable[Any]) -> Leaves:
@@ -28,16 +29,20 @@ class UntrainedParameters:
         known = {name: param for name, param in outside.items() if id(param) in self._hooks}
         for name in outside.keys() - known.keys():
             param = outside[name]
-            self._hooks[id(param)] = param, on_gradient(param, partial(_note_gradient, self._with_gradient))
-        return {name: p for name, p in known.items() if id(p) not in self._with_gradient and p.grad is None}
+            note = partial(_note_gradient, self._with_gradient, id(param))
+            # Only a tensor hook sees torch.autograd.grad, and FSDP2 calls only the other.
+            self._hooks[id(param)] = param, [on_gradient(param, note), register_tensor_hook(param, note)]
+        self._with_gradient |= {id(param) for param in outside.values() if param.grad is not None}
+        return {name: param for name, param in known.items() if id(param) not in self._with_gradient}
 
     def stop(self) -> None:
         """Remove the gradient hooks."""
         while self._hooks:
-            _, (_, hook) = self._hooks.popitem()
-            hook.remove()
+            _, (_, hooks) = self._hooks.popitem()
+            for hook in hooks:
+                hook.remove()
 
 
 @eager
-def _note_gradient(ids: set[int], param: Tensor) -> None:
-    ids.add(id(param))
+def _note_gradient(ids: set[int], key: int, _: Tensor) -> None:
+    ids.add(key)

@@ -112,6 +112,7 @@ class WeightState(TrackedWeights):
         shared_names = self._drop_rank_local(before).keys()
         unfrozen = {key for key, param in self._added_frozen.items() if param.requires_grad}
         self._added_frozen = {key: p for key, p in self._added_frozen.items() if key in names and key not in unfrozen}
+        self._unaligned &= self._added_frozen.keys()
         known_ids = set(map(id, before.values())) - unfrozen
         new = {name: param for name, param in params.items() if id(param) not in known_ids}
         if new:
@@ -132,7 +133,9 @@ class WeightState(TrackedWeights):
         """Record which of the `new` parameters other ranks may lack."""
         if any(param.requires_grad for param in new.values()):
             return  # all ranks add these, and so the frozen ones beside them, such as an adapter's fixed projection
-        self._added_frozen |= {id(param): param for name, param in new.items() if name not in known_names}
+        added = {id(param): param for name, param in new.items() if name not in known_names}
+        self._added_frozen |= added
+        self._unaligned |= added.keys()
 
     def _rename_state(self, names: dict[str, str | None]) -> None:
         self.state = rename_leaves(self.state, names)

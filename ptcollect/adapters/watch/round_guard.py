@@ -104,7 +104,7 @@ class RoundGuard(Guard):
         self._witnesses = choose_witnesses(self._claim.parameters.values(), _WITNESSES)
         self._upcoming, self._round = None, None
         self._load_hooks.close()
-        ids = set(map(id, self._witnesses))
+        ids = set(map(id, self._claim.parameters.values()))
         hooks = [partial(call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._on_load)]
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):

@@ -24,6 +24,7 @@ watchdog has seen the loop's collectives end: up to 1 s on torch 2.16, and 0.1 s
 from __future__ import annotations
 
 import threading
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -74,6 +75,7 @@ class Gate:
         self._rounds = StoreBarriers(PrefixStore("rounds", store), place)
         self._calls = StoreBarriers(PrefixStore("calls", store), place)
         self._notices = Notices(PrefixStore("notices", store), list_communicators)
+        self._place = place
         self._pause = place.size / _READS_PER_SECOND
         self._is_waiting = self._has_left = self._is_abandoned = False
         self.announce_end: Callable[[], None] = partial(_set_flag, store, _ENDED)
@@ -107,6 +109,13 @@ class Gate:
         If a peer is blocked in another operation, leave the barrier and return that operation as an `Obstacle`.
         """
         return self._run(partial(self._meet, self._rounds))
+
+    def start_vote(self, subject: str) -> Callable[[], bool]:
+        """Vote for `subject` before `meet_for_round`. Once the ranks have met, the result tells whether all have."""
+        prefix = f"votes/{self._rounds.arrivals}/{zlib.crc32(subject.encode())}"
+        _set_flag(self._store, f"{prefix}/{self._place.rank}")
+        keys = [f"{prefix}/{index}" for index in range(self._place.size)]
+        return lambda: not self._is_abandoned and self._store.check(keys)
 
     def commit_to_round(self) -> int:
         """Register this rank at the barrier of the next local SGD round, and return the round's number.
