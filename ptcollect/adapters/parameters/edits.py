@@ -51,6 +51,16 @@ class Edits:
         """Record that the loop has loaded a state dict into the model."""
         self._has_loaded = True
 
+    def note_finish(self) -> None:
+        """Compare a later load with the present weights, which include any clamp after the last step."""
+        if not self._has_loaded:
+            self._was_accessed = False
+            self.note_access()
+
+    def list_watched(self) -> list[Tensor]:
+        """Return the watched parameters."""
+        return list(self._params.values())
+
     def watch(self, params: Leaves) -> None:
         """Watch `params` from now on. Those that were watched before keep their samples, also under new names."""
         if list(map(id, params.values())) == list(map(id, self._params.values())):
@@ -122,7 +132,7 @@ class Edits:
         is_zeroed = known.bool() & ~sample.any(1)
         if may_wait:  # the sample may have missed all that a mask has left
             for row in is_zeroed.nonzero().flatten().tolist():
-                is_zeroed[row] = not local(list(self._params.values())[row]).any()
+                is_zeroed[row] = not local(self.list_watched()[row]).any()
         is_replaced = is_large & (known >= _LEAST_CHANGED) & (is_flipped | is_zeroed)
         has_moved = 2 * ((sample != end) & (sample != 0)).sum(1) > (sample != 0).sum(1)  # a mask only writes zeros
         has_jumped = (has_moved | is_zeroed) & (jump > 2 * rows["jump"]) & _differs(sample, end)

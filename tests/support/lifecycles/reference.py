@@ -170,6 +170,7 @@ class Reference:
         rounds.edited = set()
 
     def _run_round(self, names: list[str]) -> None:
+        self._restart_edited()
         shared, rounds = self.list_shared(), self.rounds
         means = {name: _compute_mean(shared[name]) for name in names}
         is_finite = all(mean.isfinite().all() for mean in means.values())

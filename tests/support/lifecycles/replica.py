@@ -170,7 +170,9 @@ class Replica:
         self.load_model(self._draw_weights())
 
     def reset_weights(self) -> None:
-        self._copy_weights(self._draw_weights())
+        # By chance, new random values may keep most of the few signs of so small a matrix.
+        state = self._draw_weights()
+        self._copy_weights(state | {name: 0 * x for name, x in state.items() if name.startswith("encoder.weight")})
 
     def prune(self) -> None:
         # A fixed mask, because one chosen by magnitude would differ between replicas in mid-round.
