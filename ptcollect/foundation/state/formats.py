@@ -22,7 +22,8 @@ FORMAT = 6
 """The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, 2 has no options in
 the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), 3 has only residuals of
 whole leaves under FSDP2 (see `partial.py`), 4 has them under DDP (see `spans.py`), with DiLoCo's whole state, and 5 has
-no origin in the state of `rounds` (see `elastic/identity.py`) and no id of the save in a framework's parts."""
+no origin in the state of `rounds` (see `elastic/identity.py`), no id of the save in a framework's parts, and no
+samples of the weights in its replicas."""
 
 _SHARD_PREFIX = "shard "
 
