@@ -95,7 +95,7 @@ def test_edits_that_differ_between_ranks_raise_on_all_before_the_round(rank, n, 
     train(model, optimizer, rank, range(5))
     torch.manual_seed(rank)
     if edit == "of unequal replicas":
-        model[2].weight.data.neg_()
+        model[2].weight.data.mul_(-2)
     elif rank == 0 or edit == "with two seeds":
         model[2].reset_parameters()
     train(model, optimizer, rank, range(5, 7))
@@ -159,12 +159,13 @@ def test_a_load_into_any_layer_of_a_deep_model_stays(rank, n):
 
 
 @on_ranks(2)
-def test_a_parameter_that_is_updated_from_autograd_grad_gets_the_outer_step(rank, n):
+def test_a_parameter_that_one_rank_updates_from_autograd_grad_gets_the_outer_step(rank, n):
     model = nn.ParameterList(torch.zeros(1) for _ in range(2))
     optimizer = torch.optim.SGD([model[0]], 0.1)
     pc.attach("chain(diloco(2, outer=sgd(2.0)), ring_reduce())", model, optimizer)
     optimizer.step()
-    model[1].data.sub_(*torch.autograd.grad((rank + 1) * model[1].sum(), model[1]))
+    if rank:
+        model[1].data.sub_(*torch.autograd.grad(3 * model[1].sum(), model[1]))
     optimizer.step()
     assert model[1].item() == -3
 
@@ -231,6 +232,24 @@ def clamp_and_evaluate_other_weights(model, step, memory):
     model.load_state_dict(weights)
 
 
+def normalize_and_evaluate_other_weights(model, step, memory):
+    model.state_dict()
+    normalize(model, step, memory)
+    weights = copy.deepcopy(model.state_dict())
+    model.load_state_dict(build_model(1).state_dict())
+    model.load_state_dict(weights)
+    decay(model, step, memory)
+
+
+def orthogonalize(model, step, memory):
+    model[0].weight.copy_(torch.linalg.qr(model[0].weight).Q * (-1 if step == 9 else 1))
+
+
+def empty_the_bias(model, step, memory):
+    if step == 10 and torch.distributed.get_rank() == 0:
+        model[0].bias.zero_()
+
+
 def perturb_and_restore(model, step, memory):
     for param in model.parameters():
         param.add_(param.grad, alpha=3.0).sub_(param.grad, alpha=3.0)
@@ -245,6 +264,7 @@ LOOPS = {
     for loop in (
         *(clamp, clamp_from_a_later_step, normalize, decay, add_noise, look_ahead),
         *(normalize_rarely, mask_from_a_later_step, look_far_ahead, evaluate_other_weights_and_clamp),
+        *(normalize_and_evaluate_other_weights, orthogonalize, empty_the_bias),
         *(clamp_and_evaluate_other_weights, perturb_and_restore, update_the_bias_by_hand),
     )
 }

@@ -192,15 +192,16 @@ def test_a_frozen_module_on_any_rank_changes_neither_training_nor_resuming(rank,
     assert flatten(resumed.parameters()).equal(flatten(expected.parameters()))
 
 
-@on_ranks(2, pipeline=("recipes.diloco(2)", "chain(streaming_diloco(2, delay=1), ring_reduce())"))
-def test_a_frozen_module_that_all_ranks_add_becomes_equal(rank, n, pipeline):
+@on_ranks(2, pipeline=("recipes.diloco(2)", "chain(streaming_diloco(2, delay=1), ring_reduce())"), step=(1, 4))
+def test_a_frozen_module_that_all_ranks_add_becomes_equal(rank, n, pipeline, step):
     model, optimizer, handle = start(pipeline)
-    train(model, optimizer, range(1))
+    train(model, optimizer, range(step))
     teacher = model[0].teacher = nn.Linear(2, 2).requires_grad_(False)
     teacher.weight.fill_(rank + 1)
-    train(model, optimizer, range(1, 4))
+    train(model, optimizer, range(step, 4))
+    assert teacher.weight.eq(1).all() or step == 4
     handle.finish()
-    assert teacher.weight.eq(1.5 if "delay" in pipeline else 1).all()
+    assert teacher.weight.eq(1).all()
 
 
 @on_ranks(2)

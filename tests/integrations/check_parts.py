@@ -376,10 +376,10 @@ def check_a_background_save_keeps_the_state_until_its_file_is_replaced(folder, d
         assert torch.equal(resumed, fit_weights(lightning.SyncCallback("int8"), max_epochs=4))
 
 
-def fit_again(folder, between):
+def fit_again(folder, between, pipeline=DILOCO):
     """Return the weights before and after a second fit at a rate of 0, in which only the outer momentum acts."""
     saver = ModelCheckpoint(folder, "{step}", save_top_k=-1)
-    trainer = fit(lightning.SyncCallback(DILOCO), saver, max_epochs=3)
+    trainer = fit(lightning.SyncCallback(pipeline), saver, max_epochs=3)
     module, batches = trainer.lightning_module, torch.stack([make_batch(step) for step in range(4)])
     between(trainer, module, batches)
     before, module.rate, trainer.fit_loop.max_epochs = flatten(module), 0.0, 6
@@ -406,6 +406,8 @@ def check_a_second_fit_starts_from_a_layer_that_was_initialized_again(folder):
     before, final = fit_again(folder, initialize)
     assert torch.equal(final[-72:], before[-72:])
     assert not torch.equal(final, before), "the other layer keeps its momentum"
+    before, final = fit_again(folder / "delay", initialize, "chain(streaming_diloco(3, delay=1), average())")
+    assert torch.equal(final, before), "with a delay, all layers start anew"
 
 
 def check_the_other_ranks_may_pass_no_path(folder):

@@ -5,14 +5,14 @@ Many loops also write their weights as a part of training: they clamp, normalize
 out again. A few elements of each parameter, sampled around each step, tell the two apart.
 
 A parameter is edited if a loaded state dict has changed it. Other writes are edits if they have *replaced* some
-parameter: set it to zero, or given many of its elements the other sign, which no clamp, norm, mask or decay does. Then
+matrix: set it to zero, or given many of its elements the other sign, which no clamp, norm, mask or decay does. Then
 each parameter is edited that has *jumped*: most of it has moved, more than twice as far as between the last two steps.
 One parameter thus decides for all, so that the ranks agree although their updates differ. The next round checks that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -40,20 +40,43 @@ class Edits:
         a parameter is edited."""
         self._is_matrix = torch.zeros(0, dtype=torch.bool, device="cpu")
         self._version, self._was_written, self._is_in_step = 0, True, False
-        self._was_accessed = self._has_loaded = False
+        self._was_accessed = False
+        self.loaded: set[int] = set()
+        """The ids of the parameters that a load has given new values since the last step."""
+        self._unloaded: dict[int, Tensor] = {}
+        """Their samples from just before the first load, by id."""
 
     def note_access(self) -> None:
         """Record that the model is about to be loaded or saved; torch.distributed.checkpoint loads into a save."""
         if self._params and not self._was_accessed:
             self._was_accessed, self._rows["before_load"] = True, self._sample()
 
-    def note_load(self) -> None:
-        """Record that the loop has loaded a state dict into the model."""
-        self._has_loaded = True
+    @contextmanager
+    def follow_load(self, params: Collection[Tensor]) -> Iterator[None]:
+        """Surround the loading of a state dict into `params`."""
+        watched = set(map(id, self._params.values()))
+        params = [param for param in params if id(param) in watched]
+        before = {id(param): _sample([param]) for param in params}
+        yield
+        self.note_load(params)
+        for param in params:
+            # A swap ends by loading the values that its first load has replaced.
+            if id(param) in self._unloaded and not _differs(_sample([param]), self._unloaded[id(param)]):
+                self.loaded.discard(id(param))
+            elif _differs(_sample([param]), before[id(param)]):
+                self._unloaded.setdefault(id(param), before[id(param)])
+
+    def note_load(self, params: Collection[Tensor]) -> None:
+        """Record which of the watched `params` a load has left with new values."""
+        rows = {id(param): row for row, param in enumerate(self._params.values())}
+        for param in params:
+            self.loaded.discard(id(param))
+            if self._is_new(_sample([param]), [rows[id(param)]]):
+                self.loaded.add(id(param))
 
     def note_finish(self) -> None:
         """Compare a later load with the present weights, which include any clamp after the last step."""
-        if not self._has_loaded:
+        if not self.loaded:
             self._was_accessed = False
             self.note_access()
 
@@ -74,11 +97,13 @@ class Edits:
         positions = {name: position for position, name in enumerate(saved["names"])} if saved else {}
         self._adopt_rows(params, saved["rows"] if saved else {}, [positions.get(name) for name in params])
         self._is_in_step = False
-        self._was_accessed = self._has_loaded = bool(saved and saved["has_loaded"])
+        self.loaded = {id(params[name]) for name in saved["loaded"] if name in params} if saved else set()
+        self._was_accessed, self._unloaded = bool(self.loaded), {}
 
     def describe(self) -> State:
         """Return the samples for a checkpoint, so that an edit just before the save is found after the resume."""
-        return {"names": list(self._params), "rows": dict(self._rows), "has_loaded": self._has_loaded}
+        loaded = [name for name, param in self._params.items() if id(param) in self.loaded]
+        return {"names": list(self._params), "rows": dict(self._rows), "loaded": loaded}
 
     def _adopt_rows(self, params: Leaves, rows: dict[str, Tensor], positions: list[int | None]) -> None:
         self._params, self._rows = params, {}
@@ -95,7 +120,7 @@ class Edits:
             known = [new[at] if old is None else rows[key][old].to(new) for at, old in enumerate(positions)]
             self._rows[key] = torch.stack(known)
 
-    def begin_step(self) -> list[Tensor]:
+    def begin_step(self, step: int) -> list[Tensor]:
         """Return the edited parameters, before the first update of a step.
 
         The host waits for a device only if it has seen a write, and none before the last step. It sees none through
@@ -103,23 +128,27 @@ class Edits:
         """
         if self._is_in_step or not self._params:
             return []
-        self._is_in_step, rows, values = True, self._rows, self._pick_elements()
+        self._is_in_step, rows, values = True, self._rows, _pick_elements(self._params.values())
         sample = values.nan_to_num(0.0, 0.0, 0.0)
         was_written, self._was_written = self._was_written, self._sum_versions() != self._version
-        may_wait = sample.is_cpu or self._has_loaded or (self._was_written and not was_written)
-        is_edited = self._find_rewrites(sample, may_wait=may_wait)
-        if self._has_loaded:
+        may_wait = sample.is_cpu or bool(self.loaded) or (self._was_written and not was_written)
+        is_edited = self._find_rewrites(sample, may_wait=may_wait) & (step > 1)  # a first projection may replace all
+        if self.loaded:
             is_edited |= self._find_loads(sample)
         is_edited &= values.isfinite().all(1)  # no state can start from NaN, and a round may repair it
         rows["is_edited"], rows["start"] = rows["is_edited"] | is_edited, sample
         rows["jump"] = _measure(sample - rows["end"]).masked_fill_(is_edited, 0)
-        self._has_loaded = self._was_accessed = False
+        self.loaded, self._unloaded, self._was_accessed = set(), {}, False
         return self.collect() if may_wait else []
 
+    def _is_new(self, sample: Tensor, rows: list[int] | slice) -> Tensor:
+        # A swap that has been undone returns to the weights of the last step, or of the first access.
+        return _differs(sample, self._rows["end"][rows]) & _differs(sample, self._rows["before_load"][rows])
+
     def _find_loads(self, sample: Tensor) -> Tensor:
-        # A swap that has been undone is no load. It returns to the weights of the last step, or of the first access.
-        end, before = self._rows["end"], self._rows["before_load"]
-        is_new = _differs(sample, end) & _differs(sample, before)
+        end = self._rows["end"]
+        is_loaded = torch.tensor([id(param) in self.loaded for param in self._params.values()], device=sample.device)
+        is_new = is_loaded & self._is_new(sample, slice(None))
         is_rewritten = (sample != end).sum(1) >= _CHANGED_SHARE * ((sample != 0) | (end != 0)).sum(1)
         return is_new & (is_new & is_rewritten).any()
 
@@ -127,13 +156,14 @@ class Edits:
         rows, end = self._rows, self._rows["end"]
         jump, known = _measure(sample - end), (end != 0).sum(1)
         is_large = (jump > _REPLACEMENT * _measure(end)) & (jump > 2 * (rows["jump"] + _measure(end - rows["start"])))
-        # Noise flips the signs of a bias too, because it starts at zero.
-        is_flipped = self._is_matrix & ((sample * end < 0).sum(1) >= _FLIPPED_SHARE * known)
+        is_flipped = (sample * end < 0).sum(1) >= _FLIPPED_SHARE * known
+        is_flipped &= _measure(sample.abs() - end.abs()) > _FLIPPED_SHARE * _measure(end)  # QR flips whole columns
         is_zeroed = known.bool() & ~sample.any(1)
         if may_wait:  # the sample may have missed all that a mask has left
             for row in is_zeroed.nonzero().flatten().tolist():
                 is_zeroed[row] = not local(self.list_watched()[row]).any()
-        is_replaced = is_large & (known >= _LEAST_CHANGED) & (is_flipped | is_zeroed)
+        # A bias starts at zero, so noise may flip it, and a mask may empty it.
+        is_replaced = self._is_matrix & is_large & (known >= _LEAST_CHANGED) & (is_flipped | is_zeroed)
         has_moved = 2 * ((sample != end) & (sample != 0)).sum(1) > (sample != 0).sum(1)  # a mask only writes zeros
         has_jumped = (has_moved | is_zeroed) & (jump > 2 * rows["jump"]) & _differs(sample, end)
         return has_jumped & is_replaced.any()
@@ -165,25 +195,30 @@ class Edits:
         return sum(map(tensor_version, self._params.values()))
 
     def _sample(self) -> Tensor:
-        return self._pick_elements().nan_to_num_(0.0, 0.0, 0.0)
+        return _sample(self._params.values())
 
-    @torch.no_grad()
-    def _pick_elements(self) -> Tensor:
-        tensors = list(map(local, self._params.values()))
-        device, parts = tensors[0].device, []
-        padding = torch.zeros(_ELEMENTS, dtype=torch.float32, device=device)
-        for tensor in tensors:
-            stride = (size := tensor.numel()) // _ELEMENTS | 1  # odd, to reach all columns of a matrix
-            count = min(size // stride, _ELEMENTS)
-            part = tensor.as_strided((count,), (stride,))
-            parts.append(part if part.device == device else part.to(device, non_blocking=device.type != "cpu"))
-            if count < _ELEMENTS:
-                parts.append(padding[count:])
-        return torch.cat(parts).float().view(-1, _ELEMENTS)
+
+def _sample(params: Iterable[Tensor]) -> Tensor:
+    return _pick_elements(params).nan_to_num_(0.0, 0.0, 0.0)
+
+
+@torch.no_grad()
+def _pick_elements(params: Iterable[Tensor]) -> Tensor:
+    tensors = list(map(local, params))
+    device, parts = tensors[0].device, []
+    padding = torch.zeros(_ELEMENTS, dtype=torch.float32, device=device)
+    for tensor in tensors:
+        stride = (size := tensor.numel()) // _ELEMENTS | 1  # odd, to reach all columns of a matrix
+        count = min(size // stride, _ELEMENTS)
+        part = tensor.as_strided((count,), (stride,))
+        parts.append(part if part.device == device else part.to(device, non_blocking=device.type != "cpu"))
+        if count < _ELEMENTS:
+            parts.append(padding[count:])
+    return torch.cat(parts).float().view(-1, _ELEMENTS)
 
 
 def _differs(rows: Tensor, others: Tensor) -> Tensor:
-    return _measure(rows - others) > _ROUNDING * _measure(others)
+    return _measure(rows.to(others.device) - others) > _ROUNDING * _measure(others)
 
 
 def _measure(rows: Tensor) -> Tensor:

@@ -132,10 +132,11 @@ class Meetings:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
 
-    def start_vote(self, subject: str) -> Callable[[], bool] | None:
-        """Call `Gate.start_vote`; return None if the ranks do not all meet before each round."""
+    def share_note(self, step: int, note: Any) -> Callable[[], list[Any]] | None:
+        """Call `Gate.share_note`; return None if the ranks do not all meet before `step`."""
         gate = self._find_gate()
-        return gate.start_vote(subject) if gate and self._waits_for_all and not self._pipeline.prefetches else None
+        all_meet = self._weights.exchanges_on_arrival(step) if self._pipeline.prefetches else self._waits_for_all
+        return gate.share_note(note) if gate and all_meet else None
 
     def refuse_lost_rounds(self, owner: str, optimizers: Iterable[Any]) -> None:
         """Raise in place of the round for which the ranks have just met, if one of `optimizers` ignores the weights."""

@@ -80,12 +80,24 @@ class TrackedWeights(Handle):
         params = parameters_of(self._arguments.model)
         return {name: param for name, param in params.items() if id(param) not in known and not param.requires_grad}
 
-    def align_added(self) -> None:
-        """Align the added frozen parameters, as `attach` does. All ranks must have the same ones, and call this."""
-        added = {name: param for name, param in self.params.items() if id(param) in self._unaligned}
+    def align_added(self, params: Leaves) -> None:
+        """Align the added frozen `params`, as `attach` does. All ranks must call this with the same names."""
+        added = {name: param for name, param in params.items() if id(param) in self._unaligned}
         align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
         self._checksums |= compute_frozen_checksums(added)
-        self._unaligned = set()
+        self._unaligned -= set(map(id, added.values()))
+
+    def align_unchanged(self, caller: str) -> None:
+        """Align the added frozen parameters that all ranks have, and that the loop has not changed."""
+        added = self.select_unaligned()
+        changed = self._select_changed_frozen() if added else {}
+        unchanged = {name: param for name, param in added.items() if name not in changed}
+        if self._is_on_all_ranks(caller, unchanged) and unchanged:
+            self.align_added(unchanged)
+
+    def _is_on_all_ranks(self, caller: str, tensors: Leaves) -> bool:
+        digests = gather_counts(caller, [zlib.crc32(repr(sorted(tensors)).encode())], self._options["group"])
+        return len(set(digests)) == 1
 
     def _select_ever_trained(self) -> Leaves:
         return {name: param for name, param in self.params.items() if param.requires_grad or name in self.last_trained}
@@ -131,7 +143,7 @@ class TrackedWeights(Handle):
     def find_diverged(self, caller: str) -> Leaves:
         """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
         tensors = self.select_averaged() | self._find_added_on_all_ranks(caller)
-        changed = self._select_changed_frozen() | self.select_unaligned()
+        changed = self._select_changed_frozen()
         never_trained = self.params.keys() - self._select_ever_trained().keys()
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
         marks = {
@@ -145,8 +157,7 @@ class TrackedWeights(Handle):
         """Return the tensors of the added frozen modules, such as an EMA teacher, if all ranks have the same ones."""
         added = self.select_added_frozen(select_buffers(self._arguments.model, self._arguments.buffers))
         added = {name: each for name, each in added.items() if has_fractions(each)}
-        digests = gather_counts(caller, [zlib.crc32(repr(sorted(added)).encode())], self._options["group"])
-        return added if len(set(digests)) == 1 else {}
+        return added if self._is_on_all_ranks(caller, added) else {}
 
     def _select_changed_frozen(self) -> Leaves:
         if not self.has_started:

@@ -35,6 +35,19 @@ class UntrainedParameters:
         self._with_gradient |= {id(param) for param in outside.values() if param.grad is not None}
         return {name: param for name, param in known.items() if id(param) not in self._with_gradient}
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether some parameter has been outside of the optimizers."""
+        return bool(self._hooks)
+
+    def list_trained(self, params: Leaves) -> list[str]:
+        """Return the names of the watched `params` that have had a gradient."""
+        return [name for name, param in params.items() if id(param) in self._with_gradient]
+
+    def note_trained(self, params: Iterable[Tensor]) -> None:
+        """Record that `params` have had a gradient on some rank."""
+        self._with_gradient.update(map(id, params))
+
     def stop(self) -> None:
         """Remove the gradient hooks."""
         while self._hooks:

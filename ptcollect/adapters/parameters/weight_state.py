@@ -68,6 +68,11 @@ class WeightState(TrackedWeights):
         """Whether a round does more with the change of the weights than to average it."""
         return any(isinstance(stage, OuterRounds) and stage.outer != sgd(1.0) for stage in self.pipeline.all_stages())
 
+    @property
+    def compares_edits(self) -> bool:
+        """Whether the ranks compare edited parameters before the next outer step."""
+        return not find_delay(self.pipeline) and self._arguments.check == "every_step"
+
     def restart_parameters(self, owner: str, edited: Collection[Tensor]) -> None:
         """Give the `edited` parameters a fresh state from their values, which the next round compares between ranks.
 
@@ -76,7 +81,7 @@ class WeightState(TrackedWeights):
         """
         ids, global_weights = set(map(id, edited)), self._find_global_weights()
         params = {name: p for name, p in self.params.items() if id(p) in ids and name in global_weights}
-        if params and (find_delay(self.pipeline) or self._arguments.check != "every_step"):
+        if params and not self.compares_edits:
             raise PipelineError(
                 f"{owner}: {next(iter(params))!r} was loaded or edited between two steps, and the next round would "
                 "overshoot its new value. With delay= or without check='every_step', call handle.load_state_dict() "

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +23,7 @@ from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.torch_internals import at_end_of_backward, count_collectives, graph_task
 from ptcollect.foundation.torch_internals.models import watch_state_dict
 
+AroundLoad: TypeAlias = Callable[[Sequence[Tensor]], AbstractContextManager[None]]
 _WITNESSES = 8  # parameters whose values are sampled
 _LEAST = 12  # the fewest sampled elements with which a parameter is checked separately
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
@@ -73,10 +75,8 @@ class RoundGuard(Guard):
     the device anyway.
     """
 
-    def __init__(
-        self, claim: Claim, model: nn.Module, on_access: Callable[[], None], on_load: Callable[[], None]
-    ) -> None:
-        self._on_access, self._on_load = on_access, on_load
+    def __init__(self, claim: Claim, model: nn.Module, on_access: Callable[[], None], around_load: AroundLoad) -> None:
+        self._on_access, self._around_load = on_access, weakref.WeakMethod(around_load)
         self._updates, self._is_updating = 0, False
         self._collectives, self._has_communicated = 0, False
         self._collectives_at_step = 0
@@ -105,10 +105,10 @@ class RoundGuard(Guard):
         self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._claim.parameters.values()))
-        hooks = [partial(call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._on_load)]
+        before = partial(call_weakly, weakref.WeakMethod(self._note_access))
         for module in self._model.modules():
-            if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
-                self._load_hooks.push(watch_state_dict(module, *hooks))
+            if params := [param for param in module.parameters(recurse=False) if id(param) in ids]:
+                self._load_hooks.push(watch_state_dict(module, before, partial(_enter_load, self._around_load, params)))
 
     def stop(self) -> None:
         super().stop()
@@ -224,3 +224,8 @@ class RoundGuard(Guard):
     def _note_access(self) -> None:
         self.accesses += 1
         self._on_access()
+
+
+def _enter_load(reference: weakref.WeakMethod[AroundLoad], params: Sequence[Tensor]) -> AbstractContextManager[None]:
+    around_load = reference()
+    return nullcontext() if around_load is None else around_load(params)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -45,8 +45,10 @@ def pruning_masks(module: torch.nn.Module) -> Collection[str]:
     return [f"{hook._tensor_name}_mask" for hook in hooks if isinstance(hook, BasePruningMethod)]
 
 
-def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
-    """Call `before` ahead of saving or loading the module's own tensors, and `after_load` after loading.
+def watch_state_dict(
+    module: torch.nn.Module, before: Callable[[], None], around_load: Callable[[], AbstractContextManager[None]]
+) -> ExitStack:
+    """Call `before` ahead of saving or loading the module's own tensors, and load them within ``around_load()``.
 
     Closing the returned stack undoes this.
 
@@ -58,8 +60,9 @@ def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_
         method(*args, **kwargs)
 
     def load(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        save(method, *args, **kwargs)
-        after_load()
+        before()
+        with around_load():
+            method(*args, **kwargs)
 
     undo = ExitStack()
     undo.callback(wrap_method(module, "_save_to_state_dict", save))

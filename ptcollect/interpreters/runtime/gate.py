@@ -23,12 +23,13 @@ watchdog has seen the loop's collectives end: up to 1 s on torch 2.16, and 0.1 s
 
 from __future__ import annotations
 
+import json
 import threading
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from time import monotonic, sleep
+from typing import Any
 
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
@@ -42,6 +43,7 @@ from ptcollect.interpreters.runtime.store_barriers import StoreBarriers, raise_v
 from ptcollect.stages.comm.context import Axis
 
 _ABANDONED, _ENDED = "abandoned", "ended"
+_KEPT_NOTES = 16  # rounds
 _LOOK_SECONDS = 0.25  # between two searches for an obstacle
 _POLL_SECONDS = 0.0002, 0.05  # the shortest and the longest time between two reads of a barrier
 _READS_PER_SECOND = 2000  # that all ranks together ask of the store in a long wait
@@ -110,12 +112,26 @@ class Gate:
         """
         return self._run(partial(self._meet, self._rounds))
 
-    def start_vote(self, subject: str) -> Callable[[], bool]:
-        """Vote for `subject` before `meet_for_round`. Once the ranks have met, the result tells whether all have."""
-        prefix = f"votes/{self._rounds.arrivals}/{zlib.crc32(subject.encode())}"
-        _set_flag(self._store, f"{prefix}/{self._place.rank}")
-        keys = [f"{prefix}/{index}" for index in range(self._place.size)]
-        return lambda: not self._is_abandoned and self._store.check(keys)
+    def share_note(self, note: Any) -> Callable[[], list[Any]] | None:
+        """Leave `note` for the peers before `meet_for_round`; return None if the barrier is disabled.
+
+        Once the ranks have met, the returned function lists each rank's note, with None for one that has left none.
+        """
+        number, line = self._rounds.arrivals, json.dumps([self._place.rank, note]) + "\n"
+        if self._is_abandoned:
+            return None
+        try:
+            self._store.append(f"notes/{number}", line)  # type: ignore[attr-defined]  # missing from torch's stub
+            if number >= _KEPT_NOTES and self._place.rank == 0:
+                self._store.delete_key(f"notes/{number - _KEPT_NOTES}")
+        except RuntimeError:  # a round needs no store
+            self.abandon()
+        return partial(self._read_notes, number)
+
+    def _read_notes(self, number: int) -> list[Any]:
+        lines = [] if self._is_abandoned else self._store.get(f"notes/{number}").splitlines()
+        notes = dict(map(json.loads, lines))
+        return [notes.get(rank) for rank in range(self._place.size)]
 
     def commit_to_round(self) -> int:
         """Register this rank at the barrier of the next local SGD round, and return the round's number.
