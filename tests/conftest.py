@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from ptcollect.interpreters.step.caller import AUXILIARY
+
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # DDP's advice on find_unused_parameters and create_graph
 os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with CUDA looks for a GPU
 # Each connection to a TCPStore makes a reverse DNS lookup. glibc repeats a lost one after 5 s, which exceeds the
@@ -194,3 +196,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     n, _ = arguments.pop("n"), arguments.pop("rank")
     ranks.run(n, pyfuncitem.function, arguments, **marker.kwargs)
     return True
+
+
+@pytest.fixture
+def as_adapter(monkeypatch):
+    """Let `simulate` round the means of integers, as the calls of the adapters do."""
+    monkeypatch.setattr("ptcollect.interpreters.planning.simulate.FOR_USER", AUXILIARY)

@@ -84,7 +84,9 @@ class Rounds:
         )
         self._buffers: Mapping[str, Tensor] = self._snapshot(buffers)
         self._state: State = (
-            pipeline.init(move_to_cpu(params) if offload else params) if params else make_empty_round_state(0)
+            drop_owner(pipeline.init(move_to_cpu(params) if offload else params))
+            if params
+            else make_empty_round_state(0)
         )
         self._member = secrets.randbits(48)
         self._contributors: dict[str, int] = {}  # member -> its last round

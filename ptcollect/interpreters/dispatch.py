@@ -8,16 +8,18 @@ import torch
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.cut import Cut, refuse_backward
 from ptcollect.foundation.leaves.traced import has_tangent, map_tensors
 from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_make_fx, in_transform, may_be_traced
 from ptcollect.interpreters.functional import compiled, traced
+from ptcollect.interpreters.functional.captures import end_watch, start_watch
 from ptcollect.interpreters.functional.ranks import active_ranks
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
-from ptcollect.interpreters.step.caller import AUXILIARY, Caller, Outcome
+from ptcollect.interpreters.step.caller import AUXILIARY, FOR_USER, Caller, Outcome
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Engine, Pipeline
 
@@ -28,7 +30,12 @@ class Dispatcher(Engine):
     """The engine of all pipelines. It runs the user's own calls; adapters use `run_for_adapter`."""
 
     def run(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
-        outcome = _route_call(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
+        caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
+        may_cut = pipeline.calls_user_code and "differentiable" not in options and torch.is_grad_enabled()
+        if may_cut and not may_be_traced():
+            outcome = _run_user_code(pipeline, tree, state, options, caller)
+        else:
+            outcome = _route_call(pipeline, tree, state, options, caller)
         return outcome.tree, outcome.state
 
     def start(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
@@ -38,7 +45,8 @@ class Dispatcher(Engine):
                 f"{pipeline!r}.start() runs on another thread, so it does not support autograd or torch.func; use "
                 "update() instead"
             )
-        return engine.start(pipeline, tree, state, options, Caller(_DIRECT, pipeline, is_direct=True))
+        caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
+        return engine.start(pipeline, tree, state, options, caller)
 
     def record(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
         return compiled.record(pipeline, tree, state, options)
@@ -52,13 +60,23 @@ def run_for_adapter(
     return _route_call(pipeline, tree, state, options, caller)
 
 
+def _run_user_code(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
+    """Run a call without autograd. If a stage captures a tensor with a derivative, the results raise in backward."""
+    watch = start_watch(pipeline, tree, state, options.get("params"))
+    if watch is None:
+        return engine.run(pipeline, tree, state, options, caller)
+    with watch:
+        outcome = engine.run(pipeline, tree, state, options, caller)
+    return outcome._replace(tree=refuse_backward(outcome.tree, Cut())) if end_watch(pipeline, watch) else outcome
+
+
 def _route_call(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
     is_ordinary = not ("differentiable" in options or may_be_traced())
     if is_ordinary:
         return engine.run(pipeline, tree, state, options, caller)
 
     # `separate_results` would detach the results of a direct call from the trace.
-    traced_caller = AUXILIARY if caller.is_direct else caller
+    traced_caller = FOR_USER if caller.is_direct else caller
     if _needs_derivative(tree, state, options):
         _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
         if options.get("differentiable") is False:
@@ -97,4 +115,4 @@ def _needs_derivative(tree: Any, state: State | None, options: RunOptions) -> bo
     differentiable = options.get("differentiable")
     if differentiable is not None and not isinstance(differentiable, bool):
         raise TypeError(f"differentiable: expected True or False, got {differentiable!r}")
-    return differentiable or in_transform() or has_tangent((tree, state, options.get("weight")))
+    return differentiable or in_transform() or has_tangent((tree, state, options.get("weight"), options.get("params")))

@@ -22,7 +22,7 @@ def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) 
     """
     leaves = {}
     for path, number in numbers.items():
-        results = {reducer.result for reducer in _find_reducers(pipeline, path) if not reducer.selects}
+        results = {reducer.result for reducer in find_reducers(pipeline, path) if not reducer.selects}
         dtype = torch.bool if isinstance(number, bool) and not results else torch.int64
         if not isinstance(number, Integral) or not results <= {"sum"}:
             continue
@@ -42,7 +42,7 @@ def restore_numbers(results: Leaves, numbers: Mapping[str, Any]) -> dict[str, An
     return {**results, **{path: results[path].item() for path in scalars}}
 
 
-def _find_reducers(pipeline: Any, path: str) -> Iterator[Any]:
+def find_reducers(pipeline: Any, path: str) -> Iterator[Any]:
     """Yield the reducers that the leaf at `path` passes through."""
     children = pipeline.children()
     if pipeline.routes_by_path:
@@ -51,4 +51,4 @@ def _find_reducers(pipeline: Any, path: str) -> Iterator[Any]:
     if pipeline.sends:
         yield pipeline
     for child in children:
-        yield from _find_reducers(child, path)
+        yield from find_reducers(child, path)

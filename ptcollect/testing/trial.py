@@ -27,7 +27,6 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.interpreters.functional.vmap import vmap
 from ptcollect.interpreters.planning.simulate import Simulation, simulate
-from ptcollect.interpreters.step.resume import find_keepers
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
@@ -93,7 +92,7 @@ class Trial:
         return run
 
     def check_agreement(self, run: Simulation, step: int) -> None:
-        pipeline, keepers = self.pipeline, find_keepers(self.pipeline)
+        pipeline, keepers = self.pipeline, self.pipeline.saved_keepers
         sending = {stage.axis for stage in pipeline.list_senders()}
         if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
             return  # ranks along another dim are meant to differ
@@ -112,7 +111,7 @@ class Trial:
     def check_resume(self, trees: list[Any], states: list[State], run: Simulation) -> None:
         if not self.pipeline.stateful:
             return
-        keepers, file = find_keepers(self.pipeline), io.BytesIO()
+        keepers, file = self.pipeline.saved_keepers, io.BytesIO()
         others = {rank: own_part(state, keepers) for rank, state in enumerate(states)}
         try:
             torch.save(pack_checkpoint(states[0], keepers, Slot(0, self.ranks), others), file)

@@ -21,7 +21,6 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from examples import jax_collectives
 from tests.support.ddp_and_loop import batch
 from tests.support.pages import DOCS, read_blocks
 from tests.support.ranks import on_ranks
@@ -322,19 +321,3 @@ def test_torch_bf16_and_quantization_hooks_raise_on_cpu_as_documented(rank: int,
         ddp.register_comm_hook(None, hook)
         with pytest.raises(RuntimeError, match="IndexError"):
             ddp(batch(0, rank, 24, 16), batch(50, rank, 33)).backward()
-
-
-@on_ranks(3, name=["ppermute", "all_to_all"])
-def test_the_reducers_for_jax_collectives_move_values_and_gradients(rank: int, n: int, name: str):
-    def move(every: Tensor) -> Tensor:
-        return every.roll(1, 0) if name == "ppermute" else every.view(n, n, -1).transpose(0, 1).reshape(every.shape)
-
-    stage = getattr(jax_collectives, name)()
-    x, factors = torch.randn(2, n, 6, 512, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    assert torch.equal(stage.start(x[rank]).wait()[0], move(x)[rank])
-    rounded = pc.chain(pc.compress("sqrt8"), stage)(x[rank].float())
-    assert 0 < (rounded - move(x)[rank]).norm() < 0.01 * rounded.norm()
-    expected = torch.func.grad(lambda every: (move(every).sin() * factors).sum())(x)
-    differentiate = torch.func.grad(lambda own, own_factors: (stage(own).sin() * own_factors).sum())
-    torch.testing.assert_close(differentiate(x[rank], factors[rank]), expected[rank])
-    torch.testing.assert_close(pc.vmap(differentiate)(x, factors), expected)

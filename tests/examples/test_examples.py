@@ -49,6 +49,16 @@ def test_torchopt_example_learns_and_matches_torch_optim():
     assert float(re.findall(r"samples and torch\.optim: (\S+)", output)[0]) <= 1e-9
 
 
+def test_functional_finetuning_resumes_bitwise(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    config = transformers.GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    output = run_copy("functional_finetune.py", str(tmp_path))
+    losses = re.findall(r"loss (\S+)", output)
+    assert losses[2:4] == losses[4:] != losses[:2]
+    assert "the resumed run has the same bits" in output
+
+
 def test_token_weights_example_matches_one_process_on_all_tokens():
     output = run_copy("token_weights.py")
     assert "weights 1 and 3, gradients 1 and 5: both ranks get 4.0" in output

@@ -31,7 +31,7 @@ def check_table(rank, n):
         got, _ = row.pipeline.start(*arguments).wait() if i % 2 else row.pipeline.update(*arguments)
         inputs = on_cpu if EMULATED else trees  # a real GPU rounds differently from a CPU
         simulated = row.simulate(inputs, row.begin(inputs)).trees[rank]
-        expected = oracle.expected(row.steps, on_cpu)[rank]
+        expected = row.expected(on_cpu)[rank]
         for leaf, same, before, right in zip(*map(oracle.leaves, (got, simulated, trees[rank])), expected, strict=True):
             if leaf is not None:
                 where = f"{row.id} on {tree!r}"

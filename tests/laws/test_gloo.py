@@ -74,7 +74,7 @@ def assert_matches_simulator(got: Any, row: int, tree: str, rank: int, n: int) -
     where = f"{ROWS[row].id} on tree {tree!r}"
     want = simulate_row(row, tree, n).trees[rank]
     if "all_reduce" in ROWS[row].id:
-        right = oracle.expected(ROWS[row].steps, [make(tree, each) for each in range(n)])[rank]
+        right = ROWS[row].expected([make(tree, each) for each in range(n)])[rank]
         assert oracle.structure(got) == oracle.structure(want), f"{where}: another structure"
         for i, (leaf, bound) in enumerate(zip(oracle.leaves(got), right, strict=True)):
             wrong = oracle.complaint(leaf, bound) if leaf is not None and bound is not None else None

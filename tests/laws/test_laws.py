@@ -148,16 +148,16 @@ def test_law_2_structure_shape_dtype_device_and_strides_are_preserved(row: Row):
                 complaints.append(f"{one}: another structure on rank {rank}")
             if type(one.result.trees[rank]) is not type(one.inputs[rank]) and not isinstance(one.inputs[rank], Tensor):
                 complaints.append(f"{one}: a {type(one.result.trees[rank]).__name__} on rank {rank}")
-        complaints.extend(f"{where}: {odd}" for where, old, new in pairs(one) if (odd := difference(old, new)))
+        complaints.extend(f"{where}: {odd}" for where, old, new in pairs(one) if (odd := difference(old, new, row)))
     assert_no_complaints(complaints)
 
 
-def difference(old: Tensor | None, new: Tensor | None) -> str | None:
+def difference(old: Tensor | None, new: Tensor | None, row: Row) -> str | None:
     if old is None or new is None:
         return None if old is new else f"was {old}, is {new}"
     for what, a, b in (
         ("shape", old.shape, new.shape),
-        ("dtype", old.dtype, new.dtype),
+        ("dtype", row.result_dtype(old.dtype), new.dtype),
         ("device", old.device, new.device),
         ("strides", oracle.strides(old), oracle.strides(new)),
     ):
@@ -228,7 +228,7 @@ def test_law_4_results_match_the_float64_reference_within_tolerance(row: Row):
     for one in runs(row):
         if one.step:
             continue  # later steps include a residual, or run another piece of piecewise
-        right = oracle.expected(row.steps, one.inputs)
+        right = row.expected(one.inputs)
         for rank in range(one.n):
             for i, (got, leaf) in enumerate(zip(leaves(one.result.trees[rank]), right[rank], strict=True)):
                 if leaf is not None and got is not None and (wrong := oracle.complaint(got, leaf)):
@@ -310,7 +310,7 @@ def test_fp16_mean_neither_underflows_small_values_nor_overflows_large_ones(mean
     ],
     ids=str,
 )
-def test_integer_means_are_exact_and_round_halves_to_even(mean, numbers, dtype, right):
+def test_integer_means_are_exact_and_round_halves_to_even(mean, numbers, dtype, right, as_adapter):
     # int8 sums wrap in nccl#422, horovod#3661.
     assert (
         simulate_consensus(mean, [torch.tensor([number] * 3, dtype=dtype) for number in numbers]).tolist()
@@ -422,7 +422,7 @@ def test_law_8_local_stages_and_world_size_one_send_nothing(row: Row):
     ids=repr,
 )
 @pytest.mark.parametrize("tree", TREES)
-def test_world_size_one_returns_the_input_unchanged(pipeline, tree):
+def test_world_size_one_returns_the_input_unchanged(pipeline, tree, as_adapter):
     # A rank that sends to itself crashes in pytorch#106164; compression that cannot help, horovod#578.
     inputs = [make(tree, 0)]
     assert oracle.same_bits(pc.simulate(pipeline, inputs).trees[0], inputs[0])

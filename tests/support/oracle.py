@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
 
@@ -26,6 +26,8 @@ class Leaf:
     bound: Tensor
     dtype: torch.dtype
     """The dtype of the real components, such as float32 for complex64."""
+    is_counter: bool = False
+    """Whether it is an integer leaf whose mean is a float. No codec and no norm applies to it."""
 
     @property
     def floating(self) -> bool:
@@ -61,6 +63,20 @@ def number_dtype(dtype: torch.dtype) -> torch.dtype:
 def world(trees: Sequence[Any]) -> World:
     """Convert each rank's pytree to a list of reference leaves with zero error bounds."""
     return [[None if leaf is None else _exact(leaf) for leaf in leaves(tree)] for tree in trees]
+
+
+def mean_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which a direct call returns the mean of a leaf, as ``jax.lax.pmean`` does."""
+    if dtype.is_floating_point or dtype.is_complex:
+        return dtype
+    return torch.float64 if dtype == torch.int64 else torch.float32
+
+
+def _convert_counter(leaf: Leaf | None) -> Leaf | None:
+    if leaf is None or leaf.floating:
+        return leaf
+    dtype, value = mean_dtype(leaf.dtype), leaf.value.double()
+    return Leaf(value, eps(dtype) * value.abs(), dtype, is_counter=True)
 
 
 def _exact(leaf: Tensor) -> Leaf:
@@ -135,7 +151,7 @@ def trimmed(drop: Callable[[int], int], codec: torch.dtype | None = None) -> Ste
         # The error of an order statistic is at most the largest error of the inputs.
         bound = torch.stack([leaf.bound for leaf in given]).amax(0) if len(column) > 1 else column[0].bound
         rows = values.sort(0).values[outer : len(column) - outer]
-        return _mean([Leaf(row, bound, column[0].dtype) for row in rows], None, 0)
+        return _mean([replace(column[0], value=row, bound=bound) for row in rows], None, 0)
 
     return lambda ranks: _everywhere(ranks, middle)
 
@@ -153,7 +169,7 @@ def capped(ranks: World) -> World:
         return Leaf(value, 4 * _one_rounding(value, leaf), leaf.dtype)  # of the norm, the quotient and the product
 
     def mean_of_capped(column: list[Leaf]) -> Leaf:
-        if len(column) == 1 or not column[0].floating:
+        if len(column) == 1 or column[0].is_counter or not column[0].floating:
             return _mean(column, None, 0)
         norms = [float((leaf.value**2).sum()) ** 0.5 for leaf in column]
         norms = [math.inf if math.isnan(norm) else norm for norm in norms]
@@ -194,7 +210,9 @@ def gossip(weights: Callable[[int], list[list[Fraction]]], codec: torch.dtype | 
         value = sum((float(w) * leaf.value for w, leaf in zip(row, column, strict=True)), torch.zeros_like(values[0]))
         n, largest = len(row), values.abs().amax(0)
         bound = torch.stack([leaf.bound for leaf in column]).amax(0)
-        leaf = Leaf(value, bound + (n * eps(dtype) * largest + n * subnormal(dtype) if n > 1 else 0), dtype)
+        leaf = replace(
+            column[0], value=value, bound=bound + (n * eps(dtype) * largest + n * subnormal(dtype) if n > 1 else 0)
+        )
         return _encoded(leaf, codec, 2, largest) if n > 1 else leaf
 
     def step(ranks: World) -> World:
@@ -220,15 +238,15 @@ def _mean(column: list[Leaf], codec: torch.dtype | None, encodings: int) -> Leaf
         return Leaf(_integer_mean(values), column[0].bound, dtype)
     bound = torch.stack([leaf.bound for leaf in column]).mean(0)
     if n == 1:
-        return Leaf(values[0], bound, dtype)
+        return replace(column[0], bound=bound)
     largest = values.abs().amax(0) + torch.stack([leaf.bound for leaf in column]).amax(0)
     bound = bound + n * eps(dtype) * largest + n * subnormal(dtype)
-    result = Leaf((values / n).sum(0), bound, dtype)  # the sum may be too large for float64
+    result = replace(column[0], value=(values / n).sum(0), bound=bound)  # the sum may be too large for float64
     return _encoded(result, codec, encodings, largest)
 
 
 def _encoded(leaf: Leaf, codec: torch.dtype | None, encodings: int, largest: Tensor | None = None) -> Leaf:
-    if codec is None:
+    if codec is None or leaf.is_counter:
         return leaf
     largest = leaf.value.abs() + leaf.bound if largest is None else largest
     # 1.01: roundings of values that are themselves off by roundings.
@@ -252,7 +270,7 @@ def scaled(factor: float) -> Step:
         if not leaf.floating:
             return Leaf(leaf.value * int(factor), leaf.bound, leaf.dtype)
         value = leaf.value * factor
-        return Leaf(value, abs(factor) * leaf.bound + _one_rounding(value, leaf), leaf.dtype)
+        return replace(leaf, value=value, bound=abs(factor) * leaf.bound + _one_rounding(value, leaf))
 
     return lambda ranks: [[leaf and one(leaf) for leaf in rank] for rank in ranks]
 
@@ -264,7 +282,7 @@ def clamped(limit: float) -> Step:
     """
 
     def one(leaf: Leaf) -> Leaf:
-        return Leaf(leaf.value.clamp(-int(limit), int(limit)), leaf.bound, leaf.dtype)
+        return replace(leaf, value=leaf.value.clamp(-int(limit), int(limit)))
 
     return lambda ranks: [[leaf and one(leaf) for leaf in rank] for rank in ranks]
 
@@ -276,11 +294,14 @@ def clipped(max_norm: float) -> Step:
     """
 
     def tree(rank: list[Leaf | None]) -> list[Leaf | None]:
-        floating = [leaf for leaf in rank if leaf and leaf.floating]
+        floating = [leaf for leaf in rank if leaf and leaf.floating and not leaf.is_counter]
         norm = sum(float((leaf.value**2).sum()) for leaf in floating) ** 0.5
         slack = sum(float((leaf.bound**2).sum()) for leaf in floating) ** 0.5
         factor, most, least = (_factor(max_norm, length) for length in (norm, norm - slack, norm + slack))
-        return [leaf and (one(leaf, factor, most - least) if leaf.floating else leaf) for leaf in rank]
+        return [
+            leaf and (one(leaf, factor, most - least) if any(leaf is each for each in floating) else leaf)
+            for leaf in rank
+        ]
 
     def one(leaf: Leaf, factor: float, off: float) -> Leaf:
         value = leaf.value * factor
@@ -299,7 +320,10 @@ def floating(step: Step) -> Step:
     def run(ranks: World) -> World:
         stepped = step(ranks)
         return [
-            [new if old is None or old.floating else old for old, new in zip(inputs, out, strict=True)]
+            [
+                new if old is None or (old.floating and not old.is_counter) else old
+                for old, new in zip(inputs, out, strict=True)
+            ]
             for inputs, out in zip(ranks, stepped, strict=True)
         ]
 
@@ -322,9 +346,11 @@ def _one_rounding(value: Tensor, leaf: Leaf) -> Tensor:
 # Comparison ---------------------------------------------------------------------------------------------------------
 
 
-def expected(steps: Sequence[Step], trees: Sequence[Any]) -> World:
+def expected(steps: Sequence[Step], trees: Sequence[Any], *, float_means: bool = False) -> World:
     """Apply the reference `steps` to the ranks' pytrees, and return each rank's expected leaves with error bounds."""
     ranks = world(trees)
+    if float_means:
+        ranks = [list(map(_convert_counter, rank)) for rank in ranks]
     for step in steps:
         ranks = step(ranks)
     return ranks

@@ -30,6 +30,7 @@ from ptcollect.interpreters.dispatch import run_for_adapter
 from ptcollect.interpreters.functional.crossings import refuse_weighted_crossing
 from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.interpreters.step.caller import AUXILIARY, Caller
+from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 
 _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new parameter
@@ -107,6 +108,8 @@ def reduce_gradients(
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
     local_grads = {name: p.grad if p.requires_grad else None for name, p in params.items()}
     caller = caller._replace(like=params, defers_writes=True)
+    if pipeline.reads_params:
+        options = add_params(options, params)
     outcome = run_for_adapter(pipeline, local_grads, state, {"missing": "zeros", **options}, caller)
     run_deferred(outcome.writes)
     try:

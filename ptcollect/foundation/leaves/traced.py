@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
-from operator import attrgetter
+from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias, TypeVar, cast
 
 import optree
@@ -14,8 +13,13 @@ from torch.autograd import forward_ad
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import NAMESPACE, Leaves
-from ptcollect.foundation.options import warn_of_cut
-from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform, list_layers, suspend_transforms
+from ptcollect.foundation.torch_internals.func import (
+    in_forward_ad,
+    in_transform,
+    is_wrapped_for_derivative,
+    list_layers,
+    suspend_transforms,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 Rebuild: TypeAlias = "Callable[[Iterable[Tensor]], Any]"
@@ -63,25 +67,22 @@ def may_have_derivative(tensor: Tensor) -> bool:
     return in_forward_ad() or any(layer.requires_grad for layer in list_layers(tensor))
 
 
+def has_derivative(tensor: Tensor) -> bool:
+    """Return whether autograd or ``torch.func`` tracks `tensor`, or it has a tangent."""
+    return is_wrapped_for_derivative(tensor) or tensor.requires_grad or has_tangent(tensor)
+
+
 def has_tangent(tree: Any) -> bool:
     """Return whether `tree` holds a dual tensor of forward-mode AD."""
     unpack: Callable[[Tensor], Any] = forward_ad.unpack_dual
     return in_forward_ad() and any(unpack(x).tangent is not None for x in split_tensors(tree)[0])
 
 
-def warn_of_history(leaves: Mapping[str, Tensor]) -> None:
-    """Warn if a call detaches a leaf that has a ``grad_fn``. Scalars are exempt, since most are losses for logging."""
-    if any(map(attrgetter("requires_grad"), leaves.values())):
-        path = next((path for path, leaf in leaves.items() if leaf.ndim and leaf.grad_fn is not None), None)
-        if path is not None:
-            warn_of_cut(f"leaf {path!r}")
-
-
 def strip_derivatives(tree: Any) -> Any:
-    """Return `tree` with plain tensors for `simulate`, and warn if that drops a derivative.
+    """Return `tree` with plain tensors for `simulate`.
 
     Raises:
-        PipelineError: a tensor is batched.
+        PipelineError: a tensor is batched, or has a derivative.
     """
     tensors, rebuild = split_tensors(tree)
     plain = [list_layers(tensor)[-1] for tensor in tensors]
@@ -90,8 +91,12 @@ def strip_derivatives(tree: Any) -> Any:
             "simulate does not take batched tensors from vmap; to simulate a batch of jobs, use "
             "torch.func.vmap(pc.vmap(pipeline))"
         )
-    if any(map(may_have_derivative, tensors)):
-        warn_of_cut("the trees")
+    wrappers = [layer for tensor in tensors for layer in list_layers(tensor)[:-1]]
+    if has_tangent(tree) or any(layer.requires_grad for layer in wrappers):
+        raise PipelineError(
+            "simulate has no derivative, but its input has one; use pc.vmap(pipeline), or detach the input if the "
+            "result is a constant"
+        )
     with suspend_transforms():
         return rebuild([tensor.detach() for tensor in plain])
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.state.fit import fill_missing_entries
-from ptcollect.foundation.state.formats import FORMAT, read_common, read_header, read_shard
+from ptcollect.foundation.state.formats import ANY, FORMAT, make_state, read_common, read_header, read_shard
 from ptcollect.foundation.state.layout import Keeper, Keepers, Merge, State, merge_of
 from ptcollect.foundation.state.partial import read_path
 from ptcollect.foundation.state.slots import SLOTS, Slot, list_filled, move_to_band, name_slot
@@ -193,14 +193,14 @@ def build_rank_state(
 ) -> State:
     """Build one rank's state at world size `ranks` from the per-rank entries `own`, saved at world size `before`."""
     factor = ranks / before if op == "mean" else 1.0
-    state: State = {"step": common["step"]}
+    state: State = {}
     for key, stage in keepers.items():
         entries = [each[key] for each in own]
         if entries and before != ranks:
             entries = [stage.closed(_merge_rank_entries([stage.opened(each) for each in entries], stage, factor))]
         own_entries: Any = optree.tree_map(_clone_if_tensor, entries[0]) if entries else {}
         state[key] = {**first[key], **common[key], **own_entries}
-    return {"step": state.pop("step"), "ranks": ranks, **state} if has_per_rank_entries(state, keepers) else state
+    return make_state(common["step"], state, owner=(ANY, ranks) if has_per_rank_entries(state, keepers) else None)
 
 
 def _merge_rank_entries(entries: Sequence[State], stage: Keeper, factor: float) -> State:

@@ -14,7 +14,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import optree
+
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import NAMESPACE
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import move_from_band
 
@@ -25,6 +28,13 @@ whole leaves under FSDP2 (see `partial.py`), 4 has them under DDP (see `spans.py
 no origin in the state of `rounds` (see `elastic/identity.py`), no id of the save in a framework's parts, and no
 samples of the weights in its replicas."""
 
+ANY = -1
+"""The ``"rank"`` of a state that every rank accepts, such as the initial one, or its ``"ranks"`` at any world size.
+
+The keys are there so that `torch.distributed.checkpoint`, which loads only the keys of its template, loads the owner.
+"""
+
+_MARKS = frozenset(["rank", "ranks", "shard"])
 _SHARD_PREFIX = "shard "
 
 
@@ -96,8 +106,8 @@ def read_shard(state: State) -> str:
 
 def read_world_size(state: State, default: int) -> int:
     """Return the world size that `state` was made for, or `default` if it fits any."""
-    ranks: int = state.get("ranks", default)
-    return ranks
+    ranks: int = state.get("ranks", ANY)
+    return default if ranks == ANY else ranks
 
 
 def make_state(step: int, stages: State, shard: str = "", owner: tuple[int, int] | None = None) -> State:
@@ -115,12 +125,17 @@ def drop_owner(state: State) -> State:
     return {key: value for key, value in state.items() if key not in ("rank", "ranks")}
 
 
-def check_keys(state: State, expected: list[str], pipeline: str) -> None:
+def reset_owner(state: State) -> State:
+    """Return the rank state `state` with the same keys, but for `ANY` rank and world size."""
+    return state | {"rank": ANY, "ranks": ANY} if "ranks" in state else state
+
+
+def check_keys(state: Any, expected: list[str], pipeline: str) -> None:
     """Raise a PipelineError unless `state` is a rank state with the keys that `pipeline` expects."""
-    if set(state) - {"rank", "ranks", "shard"} == set(expected):
+    if isinstance(state, (dict, Mapping)) and state.keys() - _MARKS == set(expected):
         return
-    if isinstance(state, Mapping):
-        check_format(state)
+    _refuse_train_state(state, expected, pipeline)
+    check_format(state)
     if is_consolidated(state):
         raise PipelineError(
             "expected a per-rank state, got a consolidated checkpoint; pass it to update() and use the state that "
@@ -131,6 +146,20 @@ def check_keys(state: State, expected: list[str], pipeline: str) -> None:
         f"the state does not belong to {pipeline}: expected the keys {expected}, got {list(state)}; create it with "
         f"pipeline.init(params) or load the one saved with this pipeline{switch}"
     )
+
+
+def _refuse_train_state(state: Any, expected: list[str], pipeline: str) -> None:
+    """Raise a PipelineError if `state` is no dict, or only holds the state that `pipeline` expects."""
+
+    def is_expected(part: Any) -> bool:
+        return isinstance(part, Mapping) and part.keys() - _MARKS == set(expected)
+
+    accessors, parts, _ = optree.tree_flatten_with_accessor(state, is_leaf=is_expected, namespace=NAMESPACE)
+    places = [accessor.codify("state") for accessor, part in zip(accessors, parts, strict=True) if is_expected(part)]
+    if isinstance(state, Mapping) and not (places and expected):
+        return
+    fix = f"pass {places[0]}" if places else "pass only what pipeline.init and pipeline.update return"
+    raise PipelineError(f"expected the state of {pipeline} alone, got a whole {type(state).__name__}; {fix}")
 
 
 def select_shard(state: State, shard: str) -> State:
@@ -168,7 +197,8 @@ def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
     Raises:
         PipelineError: it belongs to another rank or world size.
     """
-    owner = state.get("rank", rank), state.get("ranks", ranks)
+    saved_rank, saved_ranks = state.get("rank", ANY), state.get("ranks", ANY)
+    owner = rank if saved_rank == ANY else saved_rank, ranks if saved_ranks == ANY else saved_ranks
     if owner != (rank, ranks):
         raise PipelineError(
             f"this state belongs to rank {owner[0]} of {owner[1]}, but was passed to rank {rank} of {ranks}; each rank "
@@ -177,4 +207,4 @@ def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
         )
     shard = max(shard, read_shard(state), key=len)  # a leaf that is sharded on two dims may be absent from this call
     marks: State = {"shard": shard} if shard and state else {}
-    return {**state, **marks, "rank": rank} if "ranks" in state else {**state, **marks}
+    return {**state, **marks, "rank": rank, "ranks": ranks} if "ranks" in state else {**state, **marks}

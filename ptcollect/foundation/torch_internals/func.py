@@ -40,9 +40,22 @@ def list_layers(tensor: Tensor) -> list[Tensor]:
     return layers
 
 
+def is_wrapped_for_derivative(tensor: Tensor) -> bool:
+    """Return whether a running ``grad`` or ``jvp`` has wrapped `tensor`."""
+    wrappers = filter(_functorch.is_gradtrackingtensor, list_layers(tensor))
+    return not all(map(_functorch.is_dead_tensor_wrapper, wrappers))  # type: ignore[attr-defined]
+
+
 def list_batch_levels(tensor: Tensor) -> set[int]:
     """Return the levels of the vmaps that batch `tensor`."""
     return {_functorch.maybe_get_level(layer) for layer in list_layers(tensor) if _functorch.is_batchedtensor(layer)}
+
+
+suspend_subclasses = torch._C.DisableTorchFunctionSubclass
+"""A context within which tensors of a subclass act as plain ones."""
+
+is_view = Tensor._is_view
+"""Return whether autograd takes a tensor for a view of another."""
 
 
 class PlainSubclass(Tensor):

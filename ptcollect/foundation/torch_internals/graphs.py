@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 
@@ -54,6 +54,54 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
     torch.library.register_fake(f"ptcollect::{name}", fake, lib=library)
     library._register_effectful_op(f"ptcollect::{name}", ordered)
     return library
+
+
+def define_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
+    """Like `define_ordered_operator`, for an operator whose result is always used."""
+    library: Any = torch.library.Library("ptcollect", "FRAGMENT")  # type: ignore[no-untyped-call]
+    library.define(name + schema, tags=(torch.Tag.cudagraph_unsafe,))
+    library.impl(name, real, "CompositeExplicitAutograd")
+    torch.library.register_fake(f"ptcollect::{name}", fake, lib=library)
+    return library
+
+
+class PendingWrite(NamedTuple):
+    """A write that the compiler has traced, and will apply only after the graph has run."""
+
+    target: Any
+    """The container, object, cell or tensor; None for a global variable."""
+    attribute: str | None
+    """The name of the attribute or global variable; None if the contents change."""
+    source: str
+    """How the traced function refers to it."""
+
+
+def list_pending_writes() -> list[PendingWrite]:
+    """Return the writes so far of the function that `torch.compile` is tracing, to objects that existed before it."""
+    output = _part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)().output
+    effects, writes = output.side_effects, []
+    for target in effects.keepalive:
+        variable = effects.id_to_variable.get(id(target))
+        if variable is not None and variable.source is not None and effects.is_modified(variable):
+            owner = None if type(variable).__name__ == "NewGlobalVariable" else target
+            attributes = effects.store_attr_mutations.get(variable) or [None]
+            writes += [PendingWrite(owner, name, variable.source.name) for name in attributes]
+    for node in output.root_tracer.graph.find_nodes(op="placeholder"):
+        fake, argument = node.meta.get("example_value"), node.meta.get("grapharg")
+        if isinstance(fake, torch.Tensor) and argument is not None and _is_written(fake):
+            writes.append(PendingWrite(argument.example, None, argument.source.name))
+    return writes
+
+
+def _is_written(fake: torch.Tensor) -> bool:
+    return not fake.is_inference() and fake._version > 0
+
+
+def is_traced_value(tensor: torch.Tensor) -> bool:
+    """Return whether `tensor` is an input of the graph that `make_fx` is recording, or is computed in it."""
+    proxies = _part("fx.experimental.proxy_tensor", _INSTEAD)
+    slot = proxies.get_proxy_slot(tensor, proxies.get_proxy_mode().tracer, None)
+    return slot is not None and slot.proxy.node.op != "get_attr"
 
 
 def unwrap_group(group: Any) -> Any:

@@ -99,7 +99,7 @@ def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
                 f"all_gather(tiled=True): leaf {path!r} is a scalar, so it has no dimension to concatenate; pass "
                 "torch.as_tensor(x).reshape(1), or gather it without tiled=True"
             )
-    if not (options.get("differentiable") or may_be_traced()):  # a padded parameter would warn of its grad_fn
+    if not (options.get("differentiable") or may_be_traced()):  # a padded parameter would have a history
         leaves = {path: leaf.detach() if leaf.is_leaf else leaf for path, leaf in leaves.items()}
     padded = {path: _pad_rows(leaves[path], max(by_rank)) for path, by_rank in lengths.items()}
     stacked: Any = StackRanks(axis)(dict.fromkeys(structure.paths) | leaves | padded, **options)
@@ -147,7 +147,7 @@ class StackRanks(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         stacked = Donated()
-        for bucket in _group_leaves(tree):
+        for bucket in group_leaves(tree):
             stacked.update(await self._gather_bucket(bucket, context))
         return stacked, state
 
@@ -198,7 +198,7 @@ class SumScatter(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         sums = Donated()
-        for bucket in _group_leaves(tree):
+        for bucket in group_leaves(tree):
             sums.update(await self._scatter_bucket(bucket, context))
         return sums, state
 
@@ -218,7 +218,8 @@ class SumScatter(Pipeline):
         return {path: part.view(leaf.shape[1:]) for (path, leaf), part in zip(leaves.items(), parts, strict=True)}
 
 
-def _group_leaves(tree: Leaves) -> list[Leaves]:
+def group_leaves(tree: Leaves) -> list[Leaves]:
+    """Return the leaves of `tree` by dtype and device."""
     buckets: defaultdict[tuple[torch.dtype, torch.device], Leaves] = defaultdict(dict)
     for path, leaf in tree.items():
         buckets[leaf.dtype, leaf.device][path] = leaf

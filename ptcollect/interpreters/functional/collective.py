@@ -6,6 +6,7 @@ The backward, jvp and vmap rules call the same autograd function, so derivatives
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -21,7 +22,9 @@ from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.state.formats import make_state
 from ptcollect.foundation.state.layout import StageStates, key_stage_states, order_stage_states
 from ptcollect.interpreters.functional.batched import batch_ranks, split_batch
+from ptcollect.interpreters.functional.captures import CaptureWatch
 from ptcollect.interpreters.functional.crossings import note_crossing
+from ptcollect.interpreters.functional.moves import Move
 from ptcollect.interpreters.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
 from ptcollect.interpreters.functional.transposes import linearize
 from ptcollect.interpreters.planning.simulate import simulate
@@ -32,6 +35,7 @@ from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import Wire
+from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 from ptcollect.transforms.node_levels import remove_node_levels
@@ -42,6 +46,7 @@ class _Section(Pipeline):
     """Runs a part of a pipeline as a separate call, with the context that it has within the full pipeline."""
 
     uses_step = True
+    keeps_integers = True  # the whole call has converted them
 
     inner: Pipeline
     role: str
@@ -75,7 +80,8 @@ class StateLayout:
 class TracedCall:
     """The non-tensor arguments of the autograd function that runs a collective.
 
-    The tensors are passed separately: first the inputs named by `paths`, and then the tensors of the stage's state.
+    The tensors are passed separately: first the inputs named by `paths`, then the tensors of the stage's state, and
+    then the parameters named by `param_paths`.
     """
 
     stage: Pipeline
@@ -85,12 +91,15 @@ class TracedCall:
     call_number: int
     """Ranks compare it, so that they differentiate the same call."""
     layout: StateLayout
+    param_paths: tuple[str, ...] = ()
     derivatives: tuple[str, ...] = ()
     """``"backward"`` and ``"jvp"``, in the order in which they were taken."""
     is_stacked: bool = False
     """Whether the first dim of every tensor is a virtual rank."""
     is_dry: bool = False
     """Whether only its derivatives are needed: then it sends nothing and returns zeros."""
+    captured: dict[int, Tensor] = field(default_factory=dict)
+    """Collects the findings of a `CaptureWatch`."""
 
     @property
     def is_elementwise(self) -> bool:
@@ -105,25 +114,31 @@ class TracedCall:
             context=self.context.replace(wire=Wire(bucketize=self.context.wire.bucketize)),
             options={**self.options, "check": "every_step"},
             layout=StateLayout(),
+            param_paths=(),
             derivatives=(*self.derivatives, kind),
             is_dry=False,
         )
 
     def perform(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         """Run the collective on plain tensors, and return the result leaves followed by the new state's tensors."""
+        count = len(tensors) - len(self.param_paths)
+        tensors, params = tensors[:count], dict(zip(self.param_paths, tensors[count:], strict=True)) or None
         if self.is_dry:
             return [torch.zeros_like(tensor) for tensor in tensors]
         pipeline = self._select_pipeline()
-        if self.is_stacked:  # virtual ranks are one node
-            return self._perform_stacked(remove_node_levels(pipeline), tensors)
-        return self._perform_on_rank(pipeline, tensors)
+        with CaptureWatch(found=self.captured) if pipeline.calls_user_code else nullcontext():
+            if self.is_stacked:  # virtual ranks are one node
+                return self._perform_stacked(remove_node_levels(pipeline), tensors, params)
+            return self._perform_on_rank(pipeline, tensors, params)
 
     def _select_pipeline(self) -> Pipeline:
         if not self.derivatives:
             return self.stage
         return linearize(self.stage, transpose=self.derivatives.count("backward") % 2 == 1)
 
-    def _perform_on_rank(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    def _perform_on_rank(
+        self, pipeline: Pipeline, tensors: Sequence[Tensor], params: Leaves | None
+    ) -> Sequence[Tensor]:
         role = "".join(f"the {kind} pass of " for kind in reversed(self.derivatives))
         section = _Section(pipeline, role, self.context)
         tree, state = self._unflatten(section, tensors)
@@ -135,17 +150,21 @@ class TracedCall:
             note_crossing(frozenset(rank for dim in dims for rank in dim.global_ranks), self.stage)
         caller = Caller(stage_options=self.context.call.options, is_direct=True)
         try:
-            outcome = engine.run(section, tree, state, self.options, caller)
+            outcome = engine.run(section, tree, state, add_params(self.options, params), caller)
         except (TreeMismatchError, PeerLostError) as error:
             if role:
                 error.args = (f"in {role}{self.stage!r}, which all ranks must run for the same calls: {error}",)
             raise
         return self._flatten(section, outcome.tree, outcome.state)
 
-    def _perform_stacked(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    def _perform_stacked(
+        self, pipeline: Pipeline, tensors: Sequence[Tensor], params: Leaves | None
+    ) -> Sequence[Tensor]:
         # `shard` rounds the mean of integers once, which one kernel per axis would not.
         if self.is_elementwise and (isinstance(pipeline, Reducer) or all(map(has_fractions, tensors))):
             return [reduce_stacked(pipeline, *leaf, self.context) for leaf in zip(self.paths, tensors, strict=True)]
+        if isinstance(pipeline, Move) and self.context.wire.codec is None:
+            return [pipeline.move_stacked(*leaf, self.context) for leaf in zip(self.paths, tensors, strict=True)]
         if isinstance(pipeline, SameEverywhere):
             compare_stacked(pipeline, dict(zip(self.paths, tensors, strict=True)), self.context)
             return tensors
@@ -154,7 +173,14 @@ class TracedCall:
         section = _Section(simplify(pipeline, compressed=self.context.wire.codec is not None), "", self.context)
         trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
         axes: Any = {name: axis.size for name, axis in self.context.axes.items()}
-        run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
+        own_params = (
+            None
+            if params is None
+            else [dict(zip(params, row, strict=True)) for row in split_batch(list(params.values()))]
+        )
+        run = simulate(
+            section, trees, states, own_params, axes=axes, check="off"
+        )  # one program: the ranks cannot differ
         _refuse_different_numbers(pipeline, [order_stage_states(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
         return [torch.stack(column) for column in zip(*rows, strict=True)]

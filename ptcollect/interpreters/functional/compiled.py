@@ -11,7 +11,7 @@ import functools
 import itertools
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, NoReturn, cast
 
 import optree
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor
-from ptcollect.foundation.leaves.tree import NAMESPACE
+from ptcollect.foundation.leaves.tree import NAMESPACE, name_leaves
 from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.checkpoint import has_per_rank_entries
 from ptcollect.foundation.state.formats import drop_owner, is_consolidated, make_state
@@ -28,9 +28,13 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import graphs
 from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform
 from ptcollect.foundation.torch_internals.layouts import Layout, join_tree, split_tree
+from ptcollect.interpreters.functional.captures import end_watch, start_watch
+from ptcollect.interpreters.functional.compiled_cut import cut_scalars, define_cut_operator
+from ptcollect.interpreters.functional.stale_captures import explain_stale_capture
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
-from ptcollect.interpreters.step.caller import Caller
+from ptcollect.interpreters.step.caller import Caller, Outcome
+from ptcollect.interpreters.step.counters import INTEGERS, find_counters
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Pipeline
 
@@ -62,6 +66,8 @@ def record(
     """Record a `Pipeline.update` call in the graph that is being traced. `others` are further arguments to check."""
     in_dynamo, state, group = torch.compiler.is_dynamo_compiling(), state or {}, options.get("group")
     options = {**options, "group": None, "donate": False}
+    if not torch.is_grad_enabled():
+        options["differentiable"] = False
     if in_dynamo and callable(options.get("loss_scale")):
         options["loss_scale"] = options["loss_scale"]()
     stages = {name: value for name, value in drop_owner(state).items() if name != "step"}
@@ -83,6 +89,8 @@ def record(
         graphs.keep_with_graph((pipeline, group))
     read_leaf = _unpack(results, counters.tolist() if has_counters else integers)
     tree, after = [join_tree(part, read_leaf, NAMESPACE) for part in layout[2][:2]]
+    if "differentiable" not in options:
+        tree = cut_scalars(tree, leaves)
     if "step" not in state:
         return tree, {}
     return tree, make_state(state["step"] + 1, {name: after[name] for name in stages}, owner=owner)
@@ -117,10 +125,10 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
                 f"a pipeline call in a compiled graph cannot take a {type(leaf).__name__}; pass plain tensors in "
                 f"containers that are registered with optree or torch's pytree, or {_OUTSIDE}"
             )
-    # Where an eager call warns that it cuts the autograd graph.
+    # Only scalars are worth logging, so this need not wait for a backward pass.
     tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
     has_history = any(leaf is options.get("weight") or (leaf.ndim > 0 and not leaf.is_leaf) for leaf in tracked)
-    if has_history and differentiable is None and torch.is_grad_enabled():
+    if has_history and differentiable is None:
         return (
             "an input requires grad, but a pipeline call in a compiled graph has no derivative; pass "
             f"differentiable=False to detach the result, or {_OUTSIDE}"
@@ -158,6 +166,7 @@ def _register(
     why the call cannot be traced ("" if it can).
     """
     _define_operator()
+    define_cut_operator()
     group = Options.read({"group": graphs.unwrap_group(group)}).group
     objects = [pipeline] if group is None else [pipeline, group]
     # The compiler does not initialize the objects that traced code creates.
@@ -168,13 +177,14 @@ def _register(
             f"{pipeline!r} communicates in the background between calls, which a compiled graph does not support; use "
             f"delay=0, or {_OUTSIDE}"
         )
+    obstacle = obstacle or explain_stale_capture(pipeline)
     state, options = [join_tree(part, lambda _: 0, NAMESPACE) for part in layout[2][1:]]
     if obstacle:  # the operator gets no arguments, and needs to know only whether the ranks compare their calls
         layout = split_tree((None, {}, {"check": options.get("check", "every_step")}), NAMESPACE)[1]
     key, owner = f"{next(_serials)}: {pipeline!r}", None
     _calls[key] = [weakref.ref(each, lambda _: _calls.pop(key, None)) for each in objects], layout
     with suppress(PipelineError):  # the engine raises it again, and tells the other ranks
-        if has_per_rank_entries(pipeline.checked_state(state), pipeline.by_state_key):
+        if has_per_rank_entries(pipeline.checked_state(state), pipeline.saved_keepers):
             owner = position(axes_of(group) if pipeline.needs_group or options.get("weight") is not None else {})
     return key, owner, obstacle
 
@@ -211,7 +221,7 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
         raise PipelineError(obstacle or gone)
     references, layout = _calls[key]
     pipeline, group = references[0](), references[1]() if references[1:] else None
-    tree, state, options = given = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
+    tree, state, options = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
     if any(isinstance(leaf, _NUMBERS) for leaf in optree.tree_leaves(tree, namespace=NAMESPACE)):
         obstacle = f"a pipeline call in a compiled graph cannot return a Python number; pass a tensor, or {_OUTSIDE}"
     tree = _Refusal(obstacle) if obstacle else tree
@@ -219,10 +229,11 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
     numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
     step = {"step": int(state["step"])} if "step" in state else {}
     run_options: RunOptions = options | numbers | {"group": group}
-    outcome = engine.run(pipeline, tree, (state | step) or None, run_options, Caller("compiled call", pipeline))
+    outcome = _run_engine(pipeline, tree, (state | step) or None, run_options)
     # `record` advances the step and names the owner.
     stages = {name: value for name, value in drop_owner(outcome.state).items() if name != "step"}
     outputs: Any = outcome.tree, state | stages, options
+    given: Any = _convert_counters(pipeline, tree), state, options
     fit = functools.partial(_fit_result, taken={tensor.untyped_storage().data_ptr() for tensor in tensors})
     try:
         results = optree.tree_map(fit, given, outputs, none_is_leaf=True, namespace=NAMESPACE)
@@ -233,6 +244,29 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
         ) from None
     tensors, integers = _pack(split_tree(results, NAMESPACE)[0])
     return [torch.tensor(integers, dtype=torch.int64, device="cpu"), *tensors]
+
+
+def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Outcome:
+    may_cut = pipeline.calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
+    watch = start_watch(pipeline, tree, state, options.get("params")) if may_cut else None
+    with watch or nullcontext():
+        outcome = engine.run(pipeline, tree, state, options, Caller("compiled call", pipeline, has_float_means=True))
+    if watch is not None and end_watch(pipeline, watch):
+        raise PipelineError(
+            f"a stage of {pipeline!r} captures a tensor that requires grad, but a pipeline call in a compiled graph "
+            "has no derivative; pass that tensor in params, or pass differentiable=False if it is a constant"
+        )
+    return outcome
+
+
+def _convert_counters(pipeline: Pipeline, tree: Any) -> Any:
+    """Return `tree` with empty tensors in place of its integer leaves, in the dtypes of their means."""
+    if INTEGERS.isdisjoint([x.dtype for x in split_tree(tree, NAMESPACE)[0] if isinstance(x, Tensor)]):
+        return tree
+    leaves = name_leaves(tree)
+    counters = find_counters(pipeline, {path: x for path, x in leaves.items() if isinstance(x, Tensor)})
+    leaves |= {path: torch.empty_like(leaves[path], dtype=dtype) for path, dtype in counters.items()}
+    return optree.tree_structure(tree, namespace=NAMESPACE).unflatten(leaves.values())
 
 
 def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
@@ -258,7 +292,14 @@ def _describe_leaf(leaf: Any) -> Any:
 
 
 def _describe_results(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:
-    return [torch.empty(len(integers), dtype=torch.int64, device="cpu"), *map(torch.empty_like, tensors)]
+    results = list(map(torch.empty_like, tensors))
+    if results and key in _calls:  # the tensors of the tree come first
+        references, layout = _calls[key]
+        rest = iter(results)
+        tree = join_tree(layout[2][0], lambda kind: None if kind == "int" else next(rest), NAMESPACE)
+        converted = split_tree(_convert_counters(references[0](), tree), NAMESPACE)[0]
+        results[: len(converted)] = converted
+    return [torch.empty(len(integers), dtype=torch.int64, device="cpu"), *results]
 
 
 @functools.cache

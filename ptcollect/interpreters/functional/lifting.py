@@ -130,8 +130,10 @@ class _TracedFeedback(Opaque):
         inputs = dict(tree), init_added_leaves(self.inner, tree, state, context) if context._enclosing else state
         constant_tree, constant_state = map_tensors(torch.detach, inputs)
         values = await super().apply(constant_tree, constant_state, context)
-        if not any(map(may_have_derivative, split_tensors(inputs)[0])):
+        # The values have a derivative if an inner stage reads a tensor that has one.
+        if not any(map(may_have_derivative, split_tensors((inputs, values))[0])):
             return values
+        values = map_tensors(torch.detach, values)
         return await attach_feedback_derivative(cast("Wrapped", self.inner), inputs, values, context)
 
 
@@ -165,16 +167,18 @@ class _TracedClip(ClipByGlobalNorm):
         common = self._common(tree, context)
         device = next((leaf.device for leaf in floating.values()), torch.device("cpu"))
         # Squared norms by the axes along which their leaves are parts: bit i stands for the i-th axis.
-        squares = [torch.zeros((), dtype=torch.float64, device=device)] * 2 ** len(common)
+        # They have one dim, because vmap cannot add scalars in an empty batch, which Poisson sampling gives.
+        squares = [torch.zeros(1, dtype=torch.float64, device=device)] * 2 ** len(common)
         for path, leaf in floating.items():
             index = sum(1 << bit for bit, shared in enumerate(common.values()) if path not in shared)
             real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
-            squares[index] = squares[index] + real.double().square().sum().to(device)
-        total = torch.stack(squares)
+            squares[index] = squares[index] + real.double().square().sum().unsqueeze(0).to(device)
+        total = torch.cat(squares)
         for axis in common:
             total = context.reduce_exactly(broadcast(axis=axis), total[::2]) + context.sum_over([axis], total[1::2])
-        factor = self.max_norm / total[0].clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
-        return tree | {path: scale_leaf(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
+        factor = self.max_norm / total.clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
+        scaled = {path: scale_leaf(x if x.ndim else x[None], factor.to(x.device), path) for path, x in floating.items()}
+        return tree | {path: x if tree[path].ndim else x[0] for path, x in scaled.items()}, state
 
 
 class _TracedWeighted(Weighted):

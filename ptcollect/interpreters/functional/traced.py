@@ -28,7 +28,7 @@ from ptcollect.foundation.leaves.traced import (
 )
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Options, RunOptions, read_weight
-from ptcollect.foundation.state.formats import drop_owner
+from ptcollect.foundation.state.formats import reset_owner
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.interpreters.functional.context import TracedContext, TracedNonFinite
@@ -114,7 +114,7 @@ class _TracedSteps(CallSteps):
 
     def read(self, tree: Any) -> Inputs:
         if self.virtual is not None:  # a checkpoint would give every rank the state of the first
-            self.state = drop_owner(self.pipeline.checked_state(self.state))
+            self.state = reset_owner(self.pipeline.checked_state(self.state))
         inputs = super().read(tree)
         for path in inputs.structure.dtensors:
             raise PipelineError(f"leaf {path!r}: a DTensor is not differentiable through a pipeline; pass .to_local()")
@@ -211,21 +211,25 @@ class _TracedSteps(CallSteps):
         # Unlike a scalar, a batch on the CPU cannot be combined with device tensors.
         private.update({path: private[path].to(self.virtual.rank.device) for path in inputs.structure.numbers})
         outcome = super().rebuild(inputs, outputs._replace(leaves=private))
-        return outcome._replace(state=drop_owner(outcome.state))
+        return outcome._replace(state=reset_owner(outcome.state))
 
     def _find_variables(self, inputs: Inputs) -> frozenset[str]:
         """Return the paths of the input leaves that may need a derivative on this rank.
 
-        If the sample weight or the state may need one, all paths are returned.
+        If the sample weight, the parameters or the state may need one, all paths are returned.
         """
-        if any(map(may_have_derivative, split_tensors((self.weight, inputs.stage_states))[0])):
+        if any(
+            map(may_have_derivative, split_tensors((self.weight, inputs.context.call.params, inputs.stage_states))[0])
+        ):
             return frozenset(inputs.structure.paths)
         return frozenset(path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf))
 
     def _find_constants(self, outputs: Leaves, variables: frozenset[str]) -> set[str]:
         """Return the results that are known to have no derivative with respect to the inputs of any rank."""
         knows_peers = self.compares or not self.sends or self.virtual is not None
-        is_leafwise = all(stage.leafwise and not stage.runs_user_code for stage in self.pipeline.all_stages())
+        is_leafwise = all(
+            stage.leafwise and not (stage.runs_user_code or stage.has_schedule) for stage in self.pipeline.all_stages()
+        )
         return outputs.keys() - variables if knows_peers and is_leafwise else set()
 
     def _needs_routes(self, structure: Any) -> bool:

@@ -24,7 +24,7 @@ from ptcollect.interpreters.planning.link import Link
 from ptcollect.interpreters.planning.network import members
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.call import CallSteps
-from ptcollect.interpreters.step.caller import AUXILIARY
+from ptcollect.interpreters.step.caller import FOR_USER
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.traffic import Traffic
@@ -108,7 +108,7 @@ class OneRank(Tracer):
         endpoint.assume_round_trip(self.link._find_longest_latency(self.cluster.size))
         reply: Any = None
         with use_tracer(self):
-            call = CallSteps(pipeline, state, endpoint, Options(check=check), AUXILIARY)
+            call = CallSteps(pipeline, state, endpoint, Options(check=check, params=tree), FOR_USER)
             for reply in drive(call.run(tree), self._post):
                 self._wait(reply.stage, reply.at)
         if reply is not None:

@@ -237,7 +237,7 @@ def _plan_all_ranks(
     n, axes = cluster.size, None if None in cluster.shape else cluster.shape
     where: dict[str, Any] = {"axes": axes, "link": link, "nodes": cluster.labels, "backend": cluster.backend}
     with ShapeCache():
-        run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speeds, **where)
+        run = simulate(pipeline, [tree] * n, [state] * n, params=[tree] * n, check=check, codec_speed=speeds, **where)
     assert run.seconds is not None  # noqa: S101
     assert run.stages is not None  # noqa: S101
     last = max(range(n), key=run.seconds.__getitem__)

@@ -26,7 +26,7 @@ from ptcollect.interpreters.planning.network import Network, Waiting, WaitingFor
 from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Span, Timeline
 from ptcollect.interpreters.step.call import CallSteps
-from ptcollect.interpreters.step.caller import AUXILIARY
+from ptcollect.interpreters.step.caller import FOR_USER
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.schedule import Posted, Task, drive
@@ -35,6 +35,7 @@ from ptcollect.reducers.averaging import split_evenly
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
+from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unused_rules import check_rules
 
@@ -80,6 +81,7 @@ def simulate(
     pipeline: Pipeline | str,
     trees: Sequence[Tree],
     states: Sequence[State] | None = None,
+    params: Sequence[Any] | None = None,
     *,
     axes: Mapping[str, int] | None = None,
     weights: Sequence[float] | None = None,
@@ -100,6 +102,7 @@ def simulate(
         pipeline: the pipeline to run, or its text for `parse`.
         trees: one tree per rank; left unchanged.
         states: one state per rank, from `Pipeline.init` or an earlier simulation; by default the initial state.
+        params: one tree of parameters per rank, for the stages that take them; see `Pipeline.update`.
         axes: dims of a mesh and their sizes, outermost first, as in ``{"node": 2, "local": 4}``; ranks are numbered
             row by row. None: one unnamed dim.
         weights: the number of samples in each rank's tree; None: equal weights.
@@ -129,11 +132,11 @@ def simulate(
     """
     pipeline = read_pipeline("simulate", pipeline, trees, takes="pipeline, trees")
     axes = None if axes is None else dict(axes)
-    _check_counts(trees, axes, states, weights)
+    _check_counts(trees, axes, states=states, params=params, weights=weights)
     n = len(trees)
     shape = {None: n} if axes is None else axes
-    if in_transform() or has_tangent((trees, states, weights)):  # a simulation has no derivative, unlike `vmap`
-        trees, states, weights = strip_derivatives((trees, states, weights))
+    if in_transform() or has_tangent((trees, states, params, weights)):
+        trees, states, params, weights = strip_derivatives((trees, states, params, weights))
     if pipeline.unchecked_partitions:
         check_rules(pipeline, trees, "all ranks")
     if states is None:
@@ -142,7 +145,8 @@ def simulate(
     refuse_rate("simulate", link)
     network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
     same: RunOptions = {"loss_scale": loss_scale, "missing": missing, "check": check}
-    options = [read_options(pipeline, {**same, "weight": None if weights is None else weights[r]}) for r in range(n)]
+    given: list[RunOptions] = [{**same, "weight": None if weights is None else weights[r]} for r in range(n)]
+    options = [read_options(pipeline, each) for each in (given if params is None else map(add_params, given, params))]
     calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
     if link is None:
         if codec_speed is not None:
@@ -153,7 +157,7 @@ def simulate(
     return _run_on_link(pipeline, calls, link, codec_speed)
 
 
-def _check_counts(trees: Any, axes: Mapping[str, int] | None, states: Sized | None, weights: Sized | None) -> None:
+def _check_counts(trees: Any, axes: Mapping[str, int] | None, **lists: Sized | None) -> None:
     """Raise unless the arguments of `simulate` all describe the same number of ranks."""
     if not isinstance(trees, Sized):
         raise TypeError(
@@ -165,7 +169,7 @@ def _check_counts(trees: Any, axes: Mapping[str, int] | None, states: Sized | No
         raise ValueError("simulate: expected one tree per rank, got none")
     if axes is not None and (required := math.prod(axes.values())) != n:
         raise ValueError(f"simulate: axes {axes} require {required} ranks, got {n} trees")
-    for name, values in (("states", states), ("weights", weights)):
+    for name, values in lists.items():
         if values is not None and len(values) != n:
             raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
 
@@ -237,7 +241,7 @@ class _Rank:
         self.checks_order = cluster.in_stream and not pipeline.has_symmetric_requests
         self.started: defaultdict[range, int] = defaultdict(int)
         self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
-        call = CallSteps(pipeline, state, endpoint, options, AUXILIARY)
+        call = CallSteps(pipeline, state, endpoint, options, FOR_USER)
         self.steps: Generator[Posted, None, Any] = drive(call.run(tree), self._post)
         self.handle: Waiting | None = None
         self.ended = False

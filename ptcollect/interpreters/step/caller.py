@@ -59,6 +59,8 @@ class Caller(NamedTuple):
     # For the results.
     is_direct: bool = False
     """Whether the user receives the results. An adapter only copies them into a model."""
+    has_float_means: bool = False
+    """Whether the mean of an integer tensor is a float. An adapter writes it back, so it gets a rounded one."""
     defers_writes: bool = False
     """Whether the adapter runs `Outcome.writes`, so that a leaf may be returned unchanged and overwritten later."""
 
@@ -79,6 +81,8 @@ class Caller(NamedTuple):
 
 
 AUXILIARY = Caller()
+FOR_USER = Caller(has_float_means=True)
+"""For a user's own call that is simulated or traced."""
 
 
 class Outcome(NamedTuple):

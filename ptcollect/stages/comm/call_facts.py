@@ -81,6 +81,8 @@ class CallFacts:
     custom: CustomCode = CustomCode()
     has_levels: bool = False
     """Whether hierarchical reductions give their requests a `Level`; the same on all ranks."""
+    params: Leaves | None = None
+    """The parameters by path, if a stage takes them and the caller has passed them."""
 
     measured: dict[str, Tensor] = field(default_factory=dict)
     """Values that stages have measured for logging, by name; see `metrics`."""

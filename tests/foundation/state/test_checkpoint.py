@@ -251,7 +251,7 @@ def test_reshard_preserves_the_mean_residual(before, after):
     assert w.tolist() == pytest.approx([sum(10**r for r in range(before)) / before, -1.0])
     assert sum(float(state["error_feedback"]["residual"]["s"]) for state in moved) / after == pytest.approx(before - 1)
     for state in moved:
-        assert list(state) == ["step", "ranks", *list(states[0])[1:]]
+        assert list(state) == ["step", "rank", "ranks", *list(states[0])[1:]]
         assert state["step"] == 5
         assert same_data(state["low_rank"], states[0]["low_rank"])
         assert state["skip_nonfinite"] == {"skipped": 3, "in_a_row": 0}
@@ -260,7 +260,9 @@ def test_reshard_preserves_the_mean_residual(before, after):
 
 
 def test_reshard_to_the_same_world_size_changes_no_values():
-    assert same_data(pc.reshard(NUMBERED, make_states(3), 3), [{**state, "ranks": 3} for state in make_states(3)])
+    assert same_data(
+        pc.reshard(NUMBERED, make_states(3), 3), [{**state, "rank": -1, "ranks": 3} for state in make_states(3)]
+    )
 
 
 def test_reshard_preserves_the_total_residual_of_a_sum_reducer():

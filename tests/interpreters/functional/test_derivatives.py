@@ -200,16 +200,8 @@ def test_mismatched_differentiable_calls_and_invalid_weights_raise(rank, n):
 
 
 @on_ranks(2)
-def test_a_call_that_would_detach_the_autograd_graph_warns_or_raises(rank, n):
+def test_a_call_that_cannot_be_differentiated_raises(rank, n):
     x = X[rank].clone().requires_grad_()
-    with pytest.warns(UserWarning, match="leaf 'w'.*differentiable=True") as caught:
-        assert not MEAN({"w": x * 2})["w"].requires_grad
-    assert caught[0].filename == __file__
-    with pytest.warns(UserWarning, match="derivatives of weight"):
-        MEAN(X[0], weight=x[0] ** 2)
-    with pytest.warns(UserWarning, match="differentiable=True"):
-        pc.chain(pc.diloco(), RING).init(x * 2)
-    assert not any(out.requires_grad for out in (MEAN(x), MEAN(x.sum()), MEAN(x * 2, differentiable=False)))
     with pytest.raises(pc.PipelineError, match="use update"):
         MEAN.start(x, differentiable=True)
     with pytest.raises(pc.PipelineError, match="works in place"):
@@ -218,12 +210,12 @@ def test_a_call_that_would_detach_the_autograd_graph_warns_or_raises(rank, n):
         MEAN(x, differentiable="yes")
 
 
-def test_simulate_warns_that_it_detaches_the_autograd_graph():
+def test_simulate_has_no_derivative():
     def simulated(x):
         return (pc.simulate(MEAN, list(x)).trees[0] * x).sum()
 
     for differentiate in (tape_grad, func.grad, lambda f: lambda x: tape_jvp(f, (x,), (x,))):
-        with pytest.warns(UserWarning, match=r"use pc\.vmap"):
+        with pytest.raises(pc.PipelineError, match=r"use pc\.vmap"):
             differentiate(simulated)(X)
     with pytest.raises(pc.PipelineError, match="batched"):
         func.vmap(simulated)(X[None])

@@ -46,12 +46,12 @@ def test_built_in_pipelines_under_vmap_match_the_reference_implementation(index)
         inputs = trees(name, n)
         step = pc.vmap(row.pipeline.update, (0, None), axes=row.mesh and row.mesh(n))
         results = oracle.leaves(step(stack(inputs), row.pipeline.init(inputs[0]))[0])
-        for rank, expected in enumerate(oracle.expected(row.steps, inputs)):
+        for rank, expected in enumerate(row.expected(inputs)):
             for got, given, leaf in zip(results, oracle.leaves(inputs[0]), expected, strict=True):
                 assert (
                     got is None
                     if leaf is None
-                    else (got.dtype, oracle.complaint(got[rank], leaf)) == (given.dtype, None)
+                    else (got.dtype, oracle.complaint(got[rank], leaf)) == (row.result_dtype(given.dtype), None)
                 )
 
 
