@@ -17,7 +17,7 @@ import torch.distributed.checkpoint as dcp
 import torchopt
 from torch import Tensor
 from torch.func import functional_call, grad_and_value
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, logging
 
 import ptcollect as pc
 
@@ -62,6 +62,7 @@ def load(like: Tree, folder: str) -> tuple[Tree, Any]:
 
 def main(name: str) -> None:
     """Train, save and go on; then repeat the last steps from the checkpoint."""
+    logging.disable_progress_bar()
     model = AutoModelForCausalLM.from_pretrained(name, attn_implementation="eager").eval()  # no dropout
     params = {path: param.detach() for path, param in model.named_parameters()}
     params, state = train(model, params, OPTIMIZER.init(params), range(STEPS))
