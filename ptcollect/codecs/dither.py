@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec, multiply_scales
+from ptcollect.foundation.value import fingerprint
 from ptcollect.kernels.dither_format import (
     HASH_FACTOR_1,
     HASH_FACTOR_2,
@@ -54,15 +55,16 @@ class Blocks(NamedTuple):
     """A column of 32 bits each."""
 
     @classmethod
-    def measure(cls, sizes: Tensor) -> Blocks:
-        """Measure the rows of float32 magnitudes `sizes`."""
+    def measure(cls, sizes: Tensor, salt: int) -> Blocks:
+        """Measure the rows of float32 magnitudes `sizes`; `salt` selects the hash function."""
         bits = sizes.view(torch.int32)
         largest = bits.amax(1, keepdim=True)
         distances = (largest - bits).mul_(bits.clamp(max=1))
         # In a plain sum, the small changes of bfloat16 values would often cancel, and repeat a phase.
         odd_numbers = torch.arange(1, 2 * bits.shape[1], 2, dtype=torch.int32, device=bits.device)
         total = (distances * odd_numbers).sum(1, keepdim=True, dtype=torch.int32)  # it wraps, alike in any order
-        mixed = (total.long() + (largest & (OCTAVE - 1))) & _UINT32
+        mixed = total.long() + (largest & (OCTAVE - 1))
+        mixed = (mixed + salt if salt else mixed) & _UINT32
         mixed = (mixed ^ mixed >> 16) * HASH_FACTOR_1 & _UINT32
         mixed = (mixed ^ mixed >> 15) * HASH_FACTOR_2 & _UINT32
         return cls(largest, distances, distances.amax(1, keepdim=True), mixed)
@@ -100,6 +102,13 @@ class Dithered(BlockCodec):
     """The top of a block in its units, by mode."""
     _nearest: ClassVar[bool] = False
     """Whether this is the variant for weights. It is a subclass, so that the codec has no further option."""
+
+    seed: int
+
+    @functools.cached_property
+    def _salt(self) -> int:
+        """31 bits that stand for the seed. They are a hash, so that close seeds do not share the phases of blocks."""
+        return int.from_bytes(fingerprint(str(self.seed))[:4], "little") >> 1 if self.seed else 0
 
     def _quantise_safely(self, rows: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Tensor]:
         if rows.dtype != torch.float32:
@@ -148,9 +157,9 @@ class Dithered(BlockCodec):
 
 
 @functools.lru_cache(maxsize=256)
-def get_variant(kind: Callable[[int], Dithered], block: int) -> Dithered:
+def get_variant(kind: Callable[[int, int], Dithered], block: int, seed: int) -> Dithered:
     """Return one codec of the class `kind` for all steps, so that its cached properties last."""
-    return kind(block)
+    return kind(block, seed)
 
 
 def round_top(bits: Tensor, layout: Layout, *, nearest: bool) -> Tensor:

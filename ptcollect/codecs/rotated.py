@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import get_step
-from ptcollect.codecs.codec import Codec, Key, Placing
+from ptcollect.codecs.codec import Codec, Key, Placing, read_seed
 from ptcollect.codecs.names import read
 from ptcollect.codecs.stacks import fit_codec
 from ptcollect.foundation.value import whole_number
 
 
-def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
+def rotated(codec: str | Codec = "int4", *, block: int = 64, seed: int | None = None) -> Codec:
     r"""Apply an orthonormal rotation to each block before encoding with `codec`, and invert it after decoding.
 
     .. math:: C'(x) = B^\top C(B x)
@@ -30,6 +30,7 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
     Args:
         codec: a codec, or its name, such as ``"int4"`` or ``"int2"``.
         block: elements per block, a power of two; the remainder of a tensor is split into smaller powers of two.
+        seed: selects the random signs of B; it must be the same on all ranks. `codec` has its own.
 
     Returns:
         A codec for `compress`; the name ``"rotated"`` means ``rotated("int4")``.
@@ -51,7 +52,7 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
     inner = read("rotated(codec)", codec)
     if whole_number("rotated(block=...)", block).bit_count() != 1:
         raise ValueError(f"rotated(block=...): expected a power of two, got {block}")
-    return _Rotated(inner, block)
+    return _Rotated(inner, block, seed=read_seed("rotated", seed))
 
 
 @dataclass(frozen=True, repr=False)
@@ -68,6 +69,7 @@ class _Rotated(Placing):
     block: int = 64
     width: int | None = field(default=None, repr=False)
     """If given, the tensor consists of rows of this width, and each is rotated by itself; see `fit_codec`."""
+    seed: int = 0
 
     @property
     def scale_shared_by(self) -> str | None:  # type: ignore[override]
@@ -125,7 +127,7 @@ class _Rotated(Placing):
             size = len(columns)
             first, second = (buffer[: columns.numel()].view(columns.shape) for buffer in buffers)
             # Divided by the size at first, so that only the last step can overflow.
-            signs = _signs(size, x.dtype, x.device).unsqueeze(2)
+            signs = _signs(size, self.seed, x.dtype, x.device).unsqueeze(2)
             before, after = (1 / size, signs * size**0.5) if back else (signs / size, size**0.5)
             torch.mul(_hadamard(torch.mul(columns, before, out=first), second), after, out=place)
         return out
@@ -174,7 +176,9 @@ def _hadamard(columns: Tensor, other: Tensor) -> Tensor:
 
 
 @functools.lru_cache(maxsize=64)
-def _signs(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+def _signs(size: int, seed: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a column of `size` random signs that is the same at all steps and on all ranks."""
-    bits = torch.randint(0, 2, (size, 1), generator=torch.Generator("cpu").manual_seed(0), device="cpu")
+    cpu = torch.device("cpu")
+    generator = Key(0, "signs", 0, 0).generator(cpu, seed=seed) if seed else torch.Generator(cpu).manual_seed(0)
+    bits = torch.randint(0, 2, (size, 1), generator=generator, device=cpu)
     return bits.mul_(2).sub_(1).to(device, dtype)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.codec import Codec, read_seed
 from ptcollect.codecs.dither import Blocks, Dithered, get_variant, round_to_codes, round_top, select_by_mode, to_float
 from ptcollect.kernels.dither_format import (
     MEAN_4,
@@ -25,7 +25,7 @@ from ptcollect.kernels.dither_format import (
 from ptcollect.kernels.hop import Format, Kind
 
 
-def sqrt4(block: int = 32) -> Codec:
+def sqrt4(block: int = 32, *, seed: int | None = None) -> Codec:
     """4.5 bits per element, rounded without bias as by `sqrt8`, with codes from -8 to 7 and 2 bytes per block.
 
     A block takes the power 4 if the geometric mean of its nonzero elements is below about 1/23 of the largest, where
@@ -40,6 +40,7 @@ def sqrt4(block: int = 32) -> Codec:
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 2 ceil(numel / block) bytes. The fused kernels need
             an even number.
+        seed: selects the hash from which the dither comes; it must be the same on all ranks.
 
     Returns:
         A codec for `compress`; also known as ``"sqrt4"``.
@@ -58,7 +59,7 @@ def sqrt4(block: int = 32) -> Codec:
     >>> codec.wire_bytes(32)
     18
     """
-    return _Sqrt4(block)
+    return _Sqrt4(block, read_seed("sqrt4", seed))
 
 
 @dataclass(frozen=True, repr=False)
@@ -73,10 +74,11 @@ class _Sqrt4(Dithered):
     _layout = SQRT4
     _units = SQRT4.units_2, SQRT4.units_4, SQRT4.units_8, OUTLIER_UNITS
     block: int = 32
+    seed: int = 0
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         sizes = rows.abs()
-        blocks = Blocks.measure(sizes)
+        blocks = Blocks.measure(sizes, self._salt)
         largest = to_float(blocks.largest)
         positive, negative = rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_()
         opposite = torch.minimum(positive, negative).clamp_(min=0).abs_()
@@ -109,10 +111,13 @@ class _Sqrt4(Dithered):
     @functools.cached_property
     def fused_format(self) -> Format | None:
         has_kernel = self.block % 2 == 0 and not self._changes_format_of(_Sqrt4)
-        return Format(Kind.SQRT4, self._group, self.block, nearest=self._nearest) if has_kernel else None
+        if not has_kernel:
+            return None
+        return Format(Kind.SQRT4, self._group, self.block, nearest=self._nearest, salt=self._salt)
 
     def _adapt(self, *, to_weights: bool) -> Codec:
-        return get_variant(_NearestSqrt4 if to_weights else _Sqrt4, self.block) if self.is_builtin else self
+        kind = _NearestSqrt4 if to_weights else _Sqrt4
+        return get_variant(kind, self.block, self.seed) if self.is_builtin else self
 
 
 class _NearestSqrt4(_Sqrt4):

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.codec import Codec, read_seed
 from ptcollect.codecs.dither import Blocks, Dithered, get_variant, round_to_codes, round_top, select_by_mode, to_float
 from ptcollect.kernels.dither_format import SQRT8
 from ptcollect.kernels.hop import Format, Kind
 
 
-def sqrt8(block: int = 256) -> Codec:
+def sqrt8(block: int = 256, *, seed: int | None = None) -> Codec:
     r"""8 bits per element, rounded without bias to levels that are closer together near zero, and 4 bytes per block.
 
     .. math::
@@ -36,6 +36,7 @@ def sqrt8(block: int = 256) -> Codec:
 
     Args:
         block: elements per scale; packets are numel + 4 ceil(numel / block) bytes, as for `int8`.
+        seed: selects the hash from which the dither comes; it must be the same on all ranks.
 
     Returns:
         A codec for `compress`; also known as ``"sqrt8"``.
@@ -56,7 +57,7 @@ def sqrt8(block: int = 256) -> Codec:
     >>> codec.wire_bytes(256)
     260
     """
-    return _Sqrt8(block)
+    return _Sqrt8(block, read_seed("sqrt8", seed))
 
 
 @dataclass(frozen=True, repr=False)
@@ -67,10 +68,11 @@ class _Sqrt8(Dithered):
     _layout = SQRT8
     _units = SQRT8.units_2, SQRT8.units_4, SQRT8.units_8
     block: int = 256
+    seed: int = 0
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         sizes, nearest = rows.abs(), self._nearest
-        blocks = Blocks.measure(sizes)
+        blocks = Blocks.measure(sizes, self._salt)
         modes = blocks.limit_modes((blocks.span > SQRT8.span_4).int() + (blocks.span > SQRT8.span_8), nearest=nearest)
         tops = round_top(blocks.largest, SQRT8, nearest=nearest)
         phases = blocks.choose_phases(fitted=0.5, nearest=nearest)  # the level of code 127 is then the top
@@ -81,10 +83,13 @@ class _Sqrt8(Dithered):
     @functools.cached_property
     def fused_format(self) -> Format | None:
         has_kernel = not self._changes_format_of(_Sqrt8)
-        return Format(Kind.SQRT8, self._group, self.block, nearest=self._nearest) if has_kernel else None
+        if not has_kernel:
+            return None
+        return Format(Kind.SQRT8, self._group, self.block, nearest=self._nearest, salt=self._salt)
 
     def _adapt(self, *, to_weights: bool) -> Codec:
-        return get_variant(_NearestSqrt8 if to_weights else _Sqrt8, self.block) if self.is_builtin else self
+        kind = _NearestSqrt8 if to_weights else _Sqrt8
+        return get_variant(kind, self.block, self.seed) if self.is_builtin else self
 
 
 class _NearestSqrt8(_Sqrt8):

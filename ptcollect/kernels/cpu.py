@@ -24,7 +24,7 @@ class _Hop(Structure):
     _fields_ = (
         *declare(_Row, "x carried residual out"),
         *declare(c_void_p, "received packet terms"),
-        *declare(c_int64, "term_count numel kind block group saturates nearest adds_residual waits"),
+        *declare(c_int64, "term_count numel kind block group saturates nearest salt adds_residual waits"),
         *declare(c_double, "keep alpha divisor unit scale carried_scale"),
     )
 
@@ -47,7 +47,7 @@ def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
     rows = map(_describe_row, (*inputs, hop.residual, hop.out))
     packets = [None if data is None else data.data_ptr() for data in (hop.received, packet)]
     terms = array("q", map(Tensor.data_ptr, hop._terms))
-    layout = numel, form.kind, min(form.block, numel), min(form.group, numel), form.saturates, form.nearest
+    layout = numel, form.kind, min(form.block, numel), min(form.group, numel), form.saturates, form.nearest, form.salt
     factors = hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale, hop.carried_scale
     job = _Hop(*rows, *packets, *terms.buffer_info(), *layout, hop.adds_residual, hop._waits, *factors)
     library.run_kernel("hop", job, numel, form.group)

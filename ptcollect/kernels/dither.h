@@ -43,6 +43,7 @@ typedef struct {
     uint32_t top[MAX_BLOCKS];
     float inverse_unit[MAX_BLOCKS], phase[MAX_BLOCKS];
     int32_t mode[MAX_BLOCKS];
+    uint32_t salt; /* see `Format.salt` */
     /* The rest is for sqrt4 only. */
     int32_t positive[MAX_BLOCKS], negative[MAX_BLOCKS]; /* the largest magnitude of each sign */
     uint32_t total[MAX_BLOCKS];                         /* for `hash_block` */
@@ -53,8 +54,8 @@ INLINE int32_t mask_nonzero(float x) { return -(magnitude(x) > 0); }
 INLINE int32_t measure_distance(float x, int32_t largest) { return (largest - magnitude(x)) & mask_nonzero(x); }
 
 /* `total` is the sum of the block's distances, each times the odd number of its position. */
-INLINE uint32_t hash_block(uint32_t total, int32_t largest) {
-    uint32_t mixed = total + (largest & (OCTAVE - 1));
+INLINE uint32_t hash_block(uint32_t total, int32_t largest, uint32_t salt) {
+    uint32_t mixed = total + (largest & (OCTAVE - 1)) + salt;
     mixed = (mixed ^ mixed >> 16) * HASH_FACTOR_1;
     return (mixed ^ mixed >> 15) * HASH_FACTOR_2;
 }
@@ -97,7 +98,8 @@ INLINE void measure_sqrt8(const float *v, int64_t n, int nearest, Blocks *blocks
     blocks->largest[b] = from_bits(largest), blocks->mode[b] = mode;
     blocks->top[b] = round_top(largest, nearest, SQRT8);
     blocks->inverse_unit[b] = (float)SQRT8_LAYOUT.units[mode] / from_bits(blocks->top[b]);
-    blocks->phase[b] = choose_phase(hash_block(weights * largest - weighted, largest), nearest | is_fitted);
+    const uint32_t hash = hash_block(weights * largest - weighted, largest, blocks->salt);
+    blocks->phase[b] = choose_phase(hash, nearest | is_fitted);
 }
 
 INLINE void find_extremes(const float *v, int64_t n, Blocks *blocks, int64_t b) {
@@ -162,7 +164,8 @@ INLINE void measure_distances(const float *v, int64_t n, Blocks *blocks, int64_t
 INLINE void choose_sqrt4_header(Blocks *blocks, int64_t b, int nearest) {
     const int32_t positive = blocks->positive[b], negative = blocks->negative[b];
     const int32_t largest = greater(positive, negative), opposite = lesser(positive, negative);
-    const uint32_t hash = hash_block(blocks->total[b], largest), sign = (uint32_t)(positive > negative) << 31;
+    const uint32_t hash = hash_block(blocks->total[b], largest, blocks->salt);
+    const uint32_t sign = (uint32_t)(positive > negative) << 31;
     const int32_t mode = limit_mode(blocks->mode[b], largest, nearest);
 
     const int32_t step = 1 << SQRT4_LAYOUT.top_shift;

@@ -173,13 +173,11 @@ def test_a_schedule_may_be_undefined_at_steps_that_a_custom_transform_does_not_p
 
 
 @on_ranks(2)
-def test_a_schedule_may_give_each_rank_its_own_seed(rank, n):
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # seed= is deprecated
-        codec = pc.codecs.int8(stochastic=True, seed=1 + rank)
+def test_a_schedule_must_give_all_ranks_the_same_seed(rank, n):
+    codec = pc.codecs.rotated("int8", seed=1 + rank)
     pipeline, grad = pc.chain(pc.compress(lambda step: codec), MEAN), torch.linspace(0, 1, 9)
-    mean, _ = pipeline.update(grad * (1 + rank), pipeline.init(grad))
-    assert_close(mean, 1.5 * grad, rtol=0, atol=0.04)
+    with pytest.raises(pc.TreeMismatchError, match=r"seed=1.*seed=2"):
+        pipeline.update(grad, pipeline.init(grad))
 
 
 @dataclass(frozen=True)

@@ -54,6 +54,15 @@ def test_fused_codec_kernel_matches_eager_bitwise(name, aligned, data):
     assert_matches_eager(case, run_triton)
 
 
+@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+def test_a_seed_reaches_the_dither(make):
+    x = torch.arange(700.0).sin()
+    packets = [run_triton(make(seed=seed), Hop(Row.over(x), x.dtype)) for seed in (0, 7)]
+    assert not torch.equal(*packets)
+    with run_eagerly():
+        assert torch.equal(packets[1], make(seed=7).encode(x, KEY))
+
+
 @pytest.mark.parametrize(
     ("change", "vectorized"),
     [
