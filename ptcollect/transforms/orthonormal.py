@@ -71,9 +71,9 @@ def _apply_cholesky(batches: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
     ]
 
 
-def draw_basis(label: str, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
-    """Return uniform values in [-0.5, 0.5) on the CPU, which are the same on every rank for one `label`."""
-    generator = Key(0, label, 0, 0).generator(torch.device("cpu"))
+def draw_basis(label: str, shape: tuple[int, ...], dtype: torch.dtype, seed: int = 0) -> Tensor:
+    """Return uniform values in [-0.5, 0.5) on the CPU, which are the same on every rank for one `label` and `seed`."""
+    generator = Key(0, label, 0, 0).generator(torch.device("cpu"), seed=seed or None)
     return random_fractions(torch.empty(shape, dtype=dtype, device="cpu"), generator).sub_(0.5)
 
 
