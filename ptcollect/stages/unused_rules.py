@@ -11,7 +11,6 @@ import difflib
 import math
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -20,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.modules import buffers_of, parameters_of
+from ptcollect.foundation.leaves.patterns import matches_pattern
 from ptcollect.foundation.leaves.tree import flatten, sorted_paths
 
 View: TypeAlias = Literal["all ranks", "one replica", "part"]
@@ -102,7 +102,7 @@ def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[st
 
 def _is_mistake(pattern: str, paths: list[str], view: View, *, is_shared: bool) -> bool:
     if view == "one replica" and not is_shared:  # experts, which this rank may not have
-        return any(fnmatchcase(path, variant) for variant in _list_variants(pattern) for path in paths)
+        return any(matches_pattern(path, variant) for variant in _list_variants(pattern) for path in paths)
     return view != "part"
 
 
@@ -113,10 +113,12 @@ def _list_variants(pattern: str) -> tuple[str, ...]:
 
 def _describe_unused(pattern: str, paths: list[str]) -> str:
     start = f"partition: the rule {pattern!r} is never used"
-    if taken := next((path for path in paths if fnmatchcase(path, pattern)), None):
+    if taken := next((path for path in paths if matches_pattern(path, pattern)), None):
         return f"{start}, because earlier rules take all its leaves, such as {taken!r}; move it before them"
     closest = ", ".join(map(repr, difflib.get_close_matches(pattern, paths, n=3, cutoff=0)))
-    variant = next((each for each in _list_variants(pattern) if any(fnmatchcase(path, each) for path in paths)), None)
+    variant = next(
+        (each for each in _list_variants(pattern) if any(matches_pattern(path, each) for path in paths)), None
+    )
     fix = "correct or remove it. This is harmless if the rule is for another model"
     fix = fix if variant is None else f"write {variant!r}"
     return f"{start}, because it does not match the full path of any leaf; the closest paths are {closest}; {fix}"

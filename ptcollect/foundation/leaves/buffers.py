@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 from torch import Tensor, nn
 
 from ptcollect.foundation.leaves.modules import buffers_of
+from ptcollect.foundation.leaves.patterns import matches_pattern
 from ptcollect.foundation.torch_internals.models import (
     ddp_ignored_names,
     non_persistent_buffers,
@@ -41,12 +41,12 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     if not isinstance(patterns, (list, tuple)) or not all(isinstance(pattern, str) for pattern in patterns):
         raise TypeError(f'buffers: expected True, False, None or patterns such as ["*.running_*"], got {choice!r}')
     for pattern in patterns:
-        if not any(fnmatchcase(name, pattern) for name in buffers):
+        if not any(matches_pattern(name, pattern) for name in buffers):
             raise ValueError(
                 f"buffers: {pattern!r} matches no buffer that can be synchronized; the available buffers include "
                 f"{list(buffers)[:5]}; to select all or none, write True or False, without quotes"
             )
-    return {name: each for name, each in buffers.items() if any(fnmatchcase(name, pattern) for pattern in patterns)}
+    return {name: each for name, each in buffers.items() if any(matches_pattern(name, pattern) for pattern in patterns)}
 
 
 def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:

@@ -39,6 +39,7 @@ Parts: TypeAlias = "list[tuple[str, ...]]"
 
 NAMESPACE = "ptcollect"
 ROOT = "<tensor>"  # the path of a tree that is one bare tensor
+_UNCOMPARABLE = (RuntimeError, ValueError)  # a cache compares the metadata of nodes, which may hold tensors or arrays
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,10 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
     except RuntimeError:  # optree sorts the keys of dicts
         _refuse_tensor_keys(tree)
         raise
-    paths, written = _layout(spec)
+    try:
+        paths, written = _layout(spec)
+    except _UNCOMPARABLE:
+        paths, written = _layout.__wrapped__(spec)
     found = dict(zip(written, flat, strict=True))
     leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
     dtensors: Leaves = {}
@@ -88,7 +92,7 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
             if numbers and (number := _read_number(leaf)) is not None:
                 scalars[path] = number
                 leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
-            elif not (sparse and leaf.is_sparse):
+            elif not (sparse and isinstance(leaf, Tensor) and leaf.is_sparse):
                 leaves[path] = _check_leaf(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
@@ -99,7 +103,11 @@ def name_leaves(tree: Any) -> dict[str, Any]:
     """Return the leaves of `tree` by path, without checking or converting them."""
     _refuse_tensor_keys(tree)
     flat, spec = optree.tree_flatten(adopt_containers(tree), namespace=NAMESPACE)
-    return dict(zip(_layout(spec)[1], flat, strict=True))
+    try:
+        _, written = _layout(spec)
+    except _UNCOMPARABLE:
+        _, written = _layout.__wrapped__(spec)
+    return dict(zip(written, flat, strict=True))
 
 
 def adopt_containers(tree: Any) -> Any:
@@ -126,6 +134,9 @@ def _adopt_torch_node(kind: type) -> bool:
 
     def split(container: Any) -> Any:
         children, context = node.flatten_fn(container)  # for dataclasses, the keyed variant gives another context
+        if _lists_fields(container, children, context):  # a field that is None is a missing gradient, and so a leaf
+            names = sorted(context[0] + context[1])
+            return [getattr(container, name) for name in names], [names, []], names
         if node.flatten_with_keys_fn is None:
             return children, context
         try:
@@ -143,6 +154,14 @@ def _adopt_torch_node(kind: type) -> bool:
             namespace=NAMESPACE,
         )
     return True
+
+
+def _lists_fields(container: Any, children: Any, context: Any) -> bool:
+    """Return whether `context` is that of ``register_dataclass``: the names of `children`, and of the None fields."""
+    if not (is_dataclass(container) and type(context) is list and list(map(type, context)) == [list, list]):
+        return False
+    are_fields = all(isinstance(name, str) and hasattr(container, name) for name in context[0] + context[1])
+    return are_fields and len(context[0]) == len(children)
 
 
 def refuse_empty(structure: Structure) -> None:
@@ -276,4 +295,7 @@ def _suggest_tree(value: Any, path: str) -> str:
         return f"{_GATHER_OBJECTS}; if you called simulate, pass one tree per rank: simulate(pipeline, [grads, grads])"
     if isinstance(value, (str, bytes, set, frozenset)):
         return f"leave it out, and {_GATHER_OBJECTS}"
-    return "leave it out, convert it with torch.tensor(x), or register its container type with optree or torch's pytree"
+    return (
+        "leave it out, convert it with torch.tensor(x), or register its container type with torch's pytree, or with "
+        f'optree and namespace="{NAMESPACE}"'
+    )

@@ -1,0 +1,14 @@
+"""Shell patterns over the paths of leaves."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+
+
+def matches_pattern(path: str, pattern: str) -> bool:
+    """Return whether `path` matches `pattern`, whose brackets are character classes or else stand for themselves.
+
+    >>> [matches_pattern(path, "h[01].*") for path in ("h0.w", "h[01].w", "h2.w")]
+    [True, True, False]
+    """
+    return fnmatchcase(path, pattern) or ("[" in pattern and fnmatchcase(path, pattern.replace("[", "[[]")))
