@@ -191,7 +191,7 @@ def test_check_pipeline_tolerates_rounding_differences_in_python_floats_in_the_s
 
 
 def test_check_pipeline_rejects_a_reducer_that_reads_the_step_without_declaring_uses_step():
-    with pytest.raises(AssertionError, match="declare uses_step"):
+    with pytest.raises(pc.PipelineError, match=r"rotate\(\) reads the step.*declare uses_step"):
         check_pipeline(pc.reducer(consensus=False, averages=False)(rotate)(), ranks=4)
 
 
@@ -206,7 +206,9 @@ FAULTS = {
     "exact resume.*plain data": pc.chain(remembers(lambda x: Fraction(1)), RING),
     "NaN propagation": pc.chain(pc.compress(hides_nan()), pc.reducer(robust=True)(take_mean)()),
     "conservation": pc.chain(pc.error_feedback(), pc.compress("int4"), misplaces_residual()),
-    "correct declarations.*declare uses_step": declare(lambda x, tree, comm: comm.step > 500),
+    "correct declarations.*declare uses_step": declare(
+        lambda x, tree, comm: comm.step > 500, round_schedule=pc.Schedule(1)
+    ),
     "correct declarations.*`leafwise`": declare(
         lambda x, tree, comm: tree["scale"] if len(tree) > 1 else 1, leafwise=True
     ),

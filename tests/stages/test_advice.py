@@ -1,5 +1,7 @@
 """Test that mistakes in custom stages are reported, and that the fixes suggested in the messages work."""
 
+import dataclasses
+
 import pytest
 import torch
 import torchopt
@@ -44,16 +46,29 @@ def test_schedule_with_period_one_needs_no_state(rank, n):
     assert_close(pc.chain(always(), MEAN)(GRADS[rank]), GRADS.mean(0))
 
 
-def test_reading_the_step_without_declaring_uses_step_warns_once():
+@pytest.mark.parametrize("is_traceable", [False, True])
+def test_reading_the_step_without_declaring_uses_step_raises(is_traceable):
     class shifted(passes):
+        traceable = is_traceable
+
         async def update(self, inner, tree, state, context):
             return await super().update(inner, {path: g + context.step for path, g in tree.items()}, state, context)
 
-    with pytest.warns(RuntimeWarning, match="shifted.*uses_step = True") as caught:
-        assert_close(run_steps(pc.chain(shifted(), MEAN), 3)[2].trees[0], GRADS.mean(0))
-    assert [each.filename for each in caught] == [__file__]
+    for run in (lambda pipeline: run_steps(pipeline, 1), lambda pipeline: pc.vmap(pipeline)(GRADS)):
+        with pytest.raises(pc.PipelineError, match=r"^shifted\(\) reads the step.*uses_step=True"):
+            run(pc.chain(passes(), shifted(), MEAN))
+    counted = pc.chain(shifted(), MEAN, pc.scale(lambda step: 1.0))
+    assert_close(run_steps(counted, 3)[2].trees[0], GRADS.mean(0) + 2)
     shifted.uses_step = True
     assert_close(run_steps(pc.chain(shifted(), MEAN), 3)[2].trees[0], GRADS.mean(0) + 2)
+
+
+def test_a_stage_may_pass_on_the_step_without_declaring_uses_step():
+    class copies_context(passes):
+        async def update(self, inner, tree, state, context):
+            return await super().update(inner, tree, state, dataclasses.replace(context.replace(codec=None)))
+
+    assert_close(run_steps(pc.chain(copies_context(), MEAN), 2)[1].trees[0], GRADS.mean(0))
 
 
 def halve(step):

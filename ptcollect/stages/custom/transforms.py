@@ -14,6 +14,7 @@ from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.foundation.value import source
 from ptcollect.stages.comm.context import Context, EnclosingTransform
+from ptcollect.stages.comm.watched_step import UNCOUNTED, watch_step
 from ptcollect.stages.conform import conform_to_input
 from ptcollect.stages.custom.inner_calls import check_inner_call, check_leaf_order, init_added_leaves
 from ptcollect.stages.custom.marks import keep_stored_marks, mark_leaves
@@ -58,6 +59,8 @@ async def apply_with_checks(
         check_inner_call(transform, ordered, states, context)
         states = init_added_leaves(pipeline, ordered, states, context)
     marks = _mark_inputs(pipeline, ordered, context)
+    if not transform.is_builtin:
+        context = _enter_custom(transform, context)
 
     if transform.engine_hints.takes_donated:  # a built-in transform, or a subclass of one, manages its own memory
         shapes = {} if transform.is_builtin else {path: leaf.shape for path, leaf in ordered.items()}
@@ -79,6 +82,15 @@ async def apply_with_checks(
     if ordered is not tree:
         result = {path: result[path] for path in tree}
     return result, new_states
+
+
+def _enter_custom(transform: Stage, context: Context) -> Context:
+    """Return the context for the custom `transform`."""
+    if context.step is not UNCOUNTED:
+        return context
+    if transform.round_schedule is not None:  # without a counter it is Schedule(1), which is right at any step
+        return context.replace(step=UNCOUNTED)
+    return watch_step(context, transform)
 
 
 def _order_leaves(transform: Stage, tree: Leaves, context: Context) -> Leaves:

@@ -165,19 +165,6 @@ def return_a_new_state_from_a_stage(rank, n):
     _check_mean(pc.chain(track_squares(), pc.average()), rank, n)
 
 
-def read_the_step_only_to_log_it(rank, n):
-    logged = []
-
-    @dataclass(frozen=True)
-    class LogStep(pc.Transform):
-        async def update(self, inner, tree, state, context):
-            logged.append(context.step)
-            result, inner_state = await inner.apply(tree, state["inner"], context)
-            return result, {"inner": inner_state}
-
-    _check_mean(pc.chain(LogStep(), pc.average()), rank, n)
-
-
 def choose_a_codec_by_a_schedule(rank, n):
     @pc.transform(consensus=True, leafwise=True)
     async def pass_on(tree, reduce):
