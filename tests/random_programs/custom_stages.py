@@ -26,7 +26,7 @@ async def negated(tree, reduce):
     return negate(await reduce(negate(tree)))
 
 
-@pc.transform(consensus=True, leafwise=True)
+@pc.transform(consensus=True, leafwise=True, elementwise=True)
 async def upcast(tree, reduce, *, factor=1.0):
     """Send at least float32, times a factor that may take the values out of float16's range."""
     wide = {path: leaf.to(torch.promote_types(leaf.dtype, torch.float32)) * factor for path, leaf in tree.items()}

@@ -261,7 +261,7 @@ TINY_THRESHOLDS = {
     "ptcollect.reducers.average": {"_BYTES_PER_RING_RANK": 256},
     "ptcollect.adapters.watch.step_state": {"SMALL_MODEL": 0},
 }
-EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used", ".*gets flat parts of each node")
+EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used")
 UNDECLARED_WARNING = "several leaves share a scale of"
 
 

@@ -1,4 +1,4 @@
-"""Test that a custom stage inside `shard`, where it gets flat parts of the leaves, is reported."""
+"""Test that a custom stage inside `shard`, where it gets flat parts of the leaves, must be elementwise."""
 
 import pytest
 import torch
@@ -23,23 +23,13 @@ async def double(tree, reduce):
     [(pc.shard(), MEAN, None), (pc.shard("local"), pc.average(axis="node"), {"node": 2, "local": 2})],
     ids=["nodes", "mesh"],
 )
-def test_a_stage_that_needs_whole_leaves_warns_and_fails_check_pipeline(shard, reducer, axes):
-    with pytest.warns(RuntimeWarning, match=r"normalize\(\) inside shard.*write chain\(normalize\(\), shard"):
-        pipeline = pc.chain(shard, normalize(), reducer)
-    with pytest.raises(AssertionError, match=r"normalize\(\) .* on other elements; move it before `shard`"):
-        pc.testing.check_pipeline(pipeline, axes=axes)
-
-
-async def add_noise(tree, reduce):
-    noise = {path: torch.rand(grad.shape, generator=torch.Generator().manual_seed(0)) for path, grad in tree.items()}
-    return await reduce({path: grad + noise[path].to(grad) for path, grad in tree.items()})
-
-
-@pytest.mark.parametrize("function", [double, add_noise])
-def test_an_undeclared_elementwise_stage_warns_but_passes_check_pipeline(function):
-    with pytest.warns(RuntimeWarning, match="elementwise=True"):
-        pipeline = pc.chain(pc.shard(), pc.transform(consensus=True, leafwise=True, traceable=False)(function)(), MEAN)
-    pc.testing.check_pipeline(pipeline)
+def test_a_stage_that_needs_whole_leaves_raises_and_the_advice_is_right(shard, reducer, axes):
+    with pytest.raises(pc.PipelineError, match=r"normalize\(\) cannot run inside shard.*elementwise=True") as caught:
+        pc.chain(shard, normalize(), reducer)
+    advised = eval(str(caught.value).partition("otherwise write ")[2], {**vars(pc), "normalize": normalize})
+    grads = torch.stack([torch.linspace(1, 2, 64) ** (rank + 1) for rank in range(4)])
+    result = pc.simulate(advised, list(grads), axes=axes, nodes=None if axes else 2).trees[0]
+    assert_close(result, grads.mean(0) / grads.mean(0).norm())
 
 
 @pytest.mark.parametrize(

@@ -133,19 +133,6 @@ def check_an_undeclared_mean_on_similar_leaves(rank, n):
     _check_mean(pipeline, rank, n, atol=0.03)
 
 
-def share_a_scale_inside_shard(rank, n):
-    @pc.transform(consensus=True, leafwise=True)
-    async def shared_scale(tree, reduce, context):
-        scales = {path: await context.all_reduce(leaf.norm().add(1e-9)) for path, leaf in tree.items()}
-        means = await reduce({path: leaf / scales[path] for path, leaf in tree.items()})
-        return {path: mean * scales[path] for path, mean in means.items()}
-
-    pipeline = pc.chain(pc.bucketize(), pc.shard(), shared_scale(), pc.all_to_all_avg())
-    _check_mean(pipeline, rank, n, group=connect_nodes([0, 0, 1, 1]))
-    if rank == 0:
-        check_pipeline(pipeline, like=_draw_tree(0))
-
-
 def average_over_unequal_nodes(rank, n):
     _check_mean(pc.chain(pc.bucketize(), pc.shard(), pc.average()), rank, n, group=connect_nodes([0, 0, 0, 1]))
 
