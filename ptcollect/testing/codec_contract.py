@@ -41,9 +41,8 @@ def check_codec_contracts(trial: Trial) -> None:
             if codec is outer:  # a built-in wrapper passes a temporary tensor
                 _check_input_is_kept(trial, codec, rows[:2].flatten())
             _check_lengths(codec, rows[:2].flatten())
-            declares_blocks = codec.scale_shared_by == "block" and not inherits_sharing(codec)
-            if declares_blocks and not codec._needs_spread:
-                _check_padding(codec, rows[0])
+            if codec.scale_shared_by == "block" and not inherits_sharing(codec):
+                _check_padding(trial, codec, rows[0])
 
 
 def _check_quantised(trial: Trial, codec: BlockCodec, rows: Tensor) -> None:
@@ -120,19 +119,18 @@ def _check_lengths(codec: Codec, x: Tensor) -> None:
             return
 
 
-def _check_padding(codec: Codec, block: Tensor) -> None:
+def _check_padding(trial: Trial, codec: Codec, block: Tensor) -> None:
     harm = ""
     if failure := _describe_failure(codec, torch.zeros_like(block)):
         harm = f"fails on a block of zeros ({failure})"
     elif _loses_copies(codec, block) or _loses_copies(codec, block / 1000):  # a floor under the scale can save one
         harm = "loses elements of a block of equal values"
-    if harm:
-        warn_caller(
-            f'{codec!r} declares scale_shared_by = "block", but {harm}. The padding of a small leaf forms such '
-            "blocks; handle them, or declare scale_shared_by = None. This is harmless without bucketize, the DDP hook "
-            "and FSDP2",
-            RuntimeWarning,
-        )
+    trial.require(
+        not harm,
+        _LAW,
+        f'{codec!r} declares scale_shared_by = "block", but {harm}. The padding of a small leaf forms such blocks; '
+        'handle them, or declare "leaf", or scale_shared_by = None',
+    )
 
 
 def _loses_copies(codec: Codec, block: Tensor) -> bool:

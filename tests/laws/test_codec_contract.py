@@ -61,11 +61,10 @@ WRAPPING = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:under bucketize.*loses a block of similar values")  # as wrapped codes can
-@by_pairs(mistake=WRAPPING, sharing=("block", None))
-def test_codes_that_wrap_around_are_named(mistake, sharing):
+@pytest.mark.parametrize("mistake", WRAPPING)
+def test_codes_that_wrap_around_are_named(mistake):
     with pytest.warns(RuntimeWarning, match=r"by_largest\(\) gives codes from .* wrap around.*clamp the codes"):
-        check(vary(sharing, **WRAPPING[mistake]))
+        check(vary(None, **WRAPPING[mistake]))
 
 
 def test_scales_of_the_wrong_shape_are_named():
@@ -138,7 +137,7 @@ def test_a_failure_on_an_empty_part_is_named():
     ("kind", "harm"), [(sparse_ternary, "block of equal values"), (unguarded_terngrad, "block of zeros")]
 )
 def test_a_declaration_of_padding_that_harms_the_codec_is_named(kind, harm):
-    with pytest.raises(RuntimeWarning, match=rf"{kind.__name__}\(\) declares.*{harm}.*scale_shared_by = None"):
+    with pytest.raises(AssertionError, match=rf"{kind.__name__}\(\) declares.*{harm}.*scale_shared_by = None"):
         check(derive(kind, scale_shared_by="block")())
 
 

@@ -63,9 +63,9 @@ class by_spread(pc.codecs.BlockCodec):
         return scale, (rows / scale.clamp(min=1e-37).unsqueeze(1)).round().clamp(-127, 127)
 
 
-@by_pairs(spread=SPREADS, setting=SETTINGS, bias=([0.1], [0.1, 0.104]), sharing=(None, "block"))
-def test_a_scale_from_the_spread_keeps_a_tiny_leaf(spread, setting, bias, sharing):
-    codec = derive(by_spread, scale_shared_by=sharing)(spread)
+@by_pairs(spread=SPREADS, setting=SETTINGS, bias=([0.1], [0.1, 0.104]))
+def test_a_scale_from_the_spread_keeps_a_tiny_leaf(spread, setting, bias):
+    codec = by_spread(spread)
     front, reducer, size, options = SETTINGS[setting]
     leaves = {"weight": 0.1 * torch.arange(512.0).sin(), "bias": torch.tensor(bias)}
     trees = [{name: (rank + 1) * leaf for name, leaf in leaves.items()} for rank in range(size)]
@@ -73,24 +73,22 @@ def test_a_scale_from_the_spread_keeps_a_tiny_leaf(spread, setting, bias, sharin
     torch.testing.assert_close(result["bias"], (size + 1) / 2 * leaves["bias"], rtol=0.1, atol=0)
 
 
-def test_a_scale_from_the_spread_keeps_a_tiny_leaf_if_it_rounds_with_torchs_generator():
+def test_a_scale_from_the_spread_cannot_declare_blocks_if_it_rounds_with_torchs_generator():
     def quantised(self, rows):
         scale = self.rounded(SPREADS[self.spread](rows))
         return scale, (rows / scale.unsqueeze(1) + torch.rand_like(rows)).floor().clamp(-127, 127)
 
     codec = derive(by_spread, scale_shared_by="block", quantised=quantised)("deviation")
-    trees = [[torch.arange(512.0).sin(), torch.tensor([rank + 1.0])] for rank in range(2)]
-    result = pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), trees).trees[0]
-    torch.testing.assert_close(result[1], torch.tensor([1.5]), rtol=0.1, atol=0)
+    with pytest.raises(ValueError, match="loses a block of similar values"):
+        pc.compress(codec)
 
 
-@pytest.mark.parametrize("sharing", [None, "block"])
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
-def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(backend, sharing):
+def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(backend):
     def round_parts(x):
         return torch.cat([codec.decode(codec.encode(part, key), 110, x.dtype) for part in x.split(110)])
 
-    codec, key = derive(by_spread, scale_shared_by=sharing)("deviation"), pc.codecs.Key(0, "w", 0, 0)
+    codec, key = by_spread("deviation"), pc.codecs.Key(0, "w", 0, 0)
     leaves = [torch.arange(330.0).add(rank).sin() for rank in range(3)]
     run = pc.simulate(pc.chain(pc.compress(codec), pc.average()), leaves, backend=backend)
     torch.testing.assert_close(run.trees[0], round_parts(sum(map(round_parts, leaves)) / 3))
@@ -98,10 +96,19 @@ def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(back
 
 
 @pytest.mark.parametrize("spread", SPREADS)
-def test_check_pipeline_says_why_a_scale_from_the_spread_is_shared(spread):
+def test_a_scale_from_the_spread_cannot_declare_blocks(spread):
     codec = derive(by_spread, scale_shared_by="block")(spread)
-    with pytest.warns(RuntimeWarning, match="share a scale of by_spread.*loses a block of similar values"):
-        check_pipeline(pc.chain(pc.bucketize(), pc.compress(codec), pc.average()), steps=1)
+    for use in (pc.compress, pc.codecs.rotated, lambda values: pc.codecs.topk(chunk=64, values=values)):
+        with pytest.raises(ValueError, match='by_spread declares.*loses a block of similar values.*declare "leaf"'):
+            use(codec)
+
+
+def test_a_scale_from_the_spread_that_declares_leaves_keeps_a_small_leaf_beside_a_large_one():
+    tree = {"a": torch.arange(40.0).sin(), "b": 1e-4 * torch.arange(24.0).cos()}
+    codec = derive(by_spread, scale_shared_by="leaf")("deviation")
+    trees = [tree, {path: 3 * leaf for path, leaf in tree.items()}]
+    mean = pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), trees).trees[0]
+    torch.testing.assert_close(mean["b"], 2 * tree["b"], rtol=0, atol=1e-5)
 
 
 @pc.reducer

@@ -25,9 +25,9 @@ LEADER_REDUCERS = ("leaders", "leaders in step")  # only in the second do all ra
 CUSTOM_REDUCERS = (*UNPADDED_REDUCERS, "same peers", "through root", *LEADER_REDUCERS, *COPIED_REDUCERS)
 EVEN_REDUCERS = ("average", "ring", "auto", "halves", "sum", "copied ring", "copied average")  # they pad with zeros
 NOISY_CODECS = ("noisy", "qsgd")  # each rank has its own generator
-UNPADDED_CODECS = ("selecting", "no zeros")  # padding would break them, so they must not declare "block"
+UNPADDED_CODECS = ("selecting", "no zeros", "by spread")  # padding would break them, so they must not declare "block"
 # The option "declaration" applies to these.
-BLOCK_CODECS = ("custom block", "long block", "sqrt4 subclass", "by spread", *NOISY_CODECS, *UNPADDED_CODECS)
+BLOCK_CODECS = ("custom block", "long block", "sqrt4 subclass", *NOISY_CODECS, *UNPADDED_CODECS)
 CUSTOM_CODECS = (
     *BLOCK_CODECS,
     *("custom plain", "copied sqrt8", "fixed block", "leaf scale", "unguarded leaf", "no scale"),
@@ -106,7 +106,7 @@ OPTIONS = {
     + ("bf16", "fp16", "int8", "sqrt8") * 3
     + ("sqrt4", "int4", "sign", "topk") * 2
     + CUSTOM_CODECS,
-    "declaration": ("block", "block", "None", "missing", "missing"),  # the codec's `scale_shared_by`
+    "declaration": ("block", "block", "None", "None", "None"),  # the codec's `scale_shared_by`
     "reducer": ("average",) * 7
     + ("ring", "all_to_all") * 3
     + ("all_gather", "native", "auto", "halves", "sum", "senders", *CUSTOM_REDUCERS),
@@ -262,7 +262,6 @@ TINY_THRESHOLDS = {
     "ptcollect.adapters.watch.step_state": {"SMALL_MODEL": 0},
 }
 EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used")
-UNDECLARED_WARNING = "several leaves share a scale of"
 
 
 class Leaf(NamedTuple):
@@ -505,7 +504,7 @@ def fit_codec(program):
     elif program.codec not in BLOCK_CODECS:
         program.declaration = None
     elif program.codec in UNPADDED_CODECS and program.declaration == "block":
-        program.declaration = "missing"
+        program.declaration = "None"
     if program.codec in NOISY_CODECS and program.shard == "codec outside":
         program.shard = "nodes"  # all nodes would encode the same mean, which needs a codec that is pure
     if program.codec == "qsgd":  # each encoding enlarges the values, which would overflow residuals and float16
@@ -599,8 +598,6 @@ def set_up(program):
         warnings.simplefilter("error")
         for message in EXPECTED_WARNINGS:
             warnings.filterwarnings("ignore", message)
-        if getattr(program, "declaration", None) == "missing":  # only gradient programs have this option
-            warnings.filterwarnings("ignore", UNDECLARED_WARNING, RuntimeWarning)
         if program.thresholds == "tiny":
             for module, values in TINY_THRESHOLDS.items():
                 stack.enter_context(mock.patch.multiple(importlib.import_module(module), **values))

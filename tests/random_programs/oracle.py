@@ -134,7 +134,7 @@ class Oracle:
         """Return whether a block of the codec may hold elements of several leaves."""
         if self.program.codec is None:
             return False
-        is_unpadded_codec = self.program.declaration in ("None", "missing") or self.program.codec == "by spread"
+        is_unpadded_codec = self.program.declaration in ("None", "missing")
         return self.program.reducer in UNPADDED_REDUCERS or is_unpadded_codec
 
     def check_progress(self, outputs):

@@ -4,7 +4,6 @@ import json
 import os
 import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
@@ -19,7 +18,7 @@ from ptcollect.interpreters.runtime import connecting
 from ptcollect.testing import check_pipeline
 from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes
-from tests.support.unusual_codecs import by_largest, derive, min_max, sparse_ternary, unsigned
+from tests.support.unusual_codecs import derive, min_max, unsigned
 
 
 def _draw_tree(rank):
@@ -92,17 +91,6 @@ def check_a_codec_for_whole_buckets(rank, n):
     pipeline = pc.chain(pc.bucketize(), pc.compress(one_scale()), pc.all_gather_avg())
     check_pipeline(pipeline, steps=1)
     _check_mean(pipeline, rank, n, atol=0.03)
-
-
-def average_whole_blocks_with_an_undeclared_codec(rank, n):
-    pipeline = pc.chain(pc.bucketize(), pc.compress(derive(by_largest)()), pc.average())
-    means = pipeline([torch.full((128,), 1.0 + rank), torch.full((128,), 1e-6 * (1 + rank))])
-    assert_close(means, [torch.full((128,), 1.5), torch.full((128,), 1.5e-6)], rtol=1e-5, atol=0)
-
-
-def decline_padding_for_a_codec_that_selects(rank, n):
-    codec = derive(sparse_ternary, scale_shared_by=None)()
-    check_pipeline(pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), steps=1)
 
 
 def check_a_codec_with_unsigned_codes(rank, n):
@@ -218,17 +206,3 @@ def average_along_each_dim_of_a_mesh(rank, n):
 def average_again_after_a_map(rank, n):
     means = pc.chain(pc.average(), pc.stateless(lambda tree: {"x": (tree["x"] - rank).square()}), pc.average())
     assert means({"x": torch.tensor(float(rank))})["x"] == 0.25  # the variance of 0 and 1
-
-
-def share_long_fixed_blocks_between_leaves(rank, n):
-    @dataclass(frozen=True, repr=False)
-    class logged(by_largest):
-        scale_shared_by = "block"
-
-        def __post_init__(self):
-            vars(self)["peaks"] = []
-
-    codec = logged(1 << 17)
-    grads = [torch.full((5,), 1.0 + rank), torch.full((3,), 1.0 + rank)]
-    means = pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg())(grads)
-    torch.testing.assert_close(torch.cat(means), torch.full((8,), (n + 1) / 2))
