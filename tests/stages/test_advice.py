@@ -87,7 +87,7 @@ def test_error_for_switching_codecs_under_error_feedback_suggests_a_compress_sch
     for stages in ((feedback, annealed()), (annealed(), feedback)):
         with pytest.raises(pc.PipelineError, match=advice):
             pc.chain(*stages, gather)
-    with pytest.warns(RuntimeWarning, match=f"annealed.*{advice}"):
+    with pytest.raises(pc.PipelineError, match=f"annealed.*{advice}"):
         run_steps(pc.chain(annealed(), passes(), feedback, pc.compress("bf16"), gather), 1)
     with pytest.raises(ValueError, match=advice):
         pc.codecs.topk(lambda step: 0.5)

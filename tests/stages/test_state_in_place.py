@@ -1,4 +1,4 @@
-"""Test the warning about a custom stage that modifies its state in place."""
+"""Test the error for a custom stage that modifies its state in place."""
 
 import pytest
 import torch
@@ -38,14 +38,14 @@ class WritesDict(WritesTensor):
 
 @pytest.mark.parametrize("stage", [accumulate(), WritesTensor(), WritesDict()], ids=repr)
 @pytest.mark.parametrize("follows_reducer", [False, True])
-def test_modifying_the_state_in_place_warns(stage, follows_reducer):
+def test_modifying_the_state_in_place_raises(stage, follows_reducer):
     pipeline = pc.chain(pc.average(), stage) if follows_reducer else pc.chain(stage, pc.average())
-    with pytest.warns(RuntimeWarning, match=rf"{stage.name}.*test_state_in_place.py.* modifies its state in place"):
-        assert pc.simulate(pipeline, GRADS).trees[0]["w"] == 4
+    with pytest.raises(pc.PipelineError, match=rf"{stage.name}.*test_state_in_place.py.* modifies its state in place"):
+        pc.simulate(pipeline, GRADS)
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
-def test_returning_new_tensors_does_not_warn(mode):
+def test_returning_new_tensors_does_not_raise(mode):
     pipeline = pc.chain(accumulate(in_place=False), pc.parse("int8"))
     with mode():
         run = pc.simulate(pipeline, GRADS, pc.simulate(pipeline, GRADS).states)

@@ -15,8 +15,8 @@ from ptcollect.stages.stage import Stage
 def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: Context) -> None:
     """Validate a call from a custom transform to the built-in `stage`.
 
-    Raise a PipelineError if the shapes in `tree` do not match the stage's state. Warn if the stage is a `compress` that
-    overrides a codec set by the custom transform.
+    Raise a PipelineError if the shapes in `tree` do not match the stage's state, or if the stage is a `compress`
+    that overrides a codec set by the custom transform.
     """
     if stage.name == "compress":
         _check_codec(stage, context)
@@ -64,10 +64,9 @@ def _check_codec(compress: Any, context: Context) -> None:
         return
     between = list(caller.inner.all_stages(until=type(compress)))
     if compress in between and not any(stage.sends for stage in between):
-        warn_caller(
+        raise PipelineError(
             f"{caller.transform!r} chooses a codec, but {compress!r} after it replaces that codec; to choose one by "
-            "step, remove the custom stage and pass a schedule: compress(lambda step: codec)",
-            RuntimeWarning,
+            "step, remove the custom stage and pass a schedule: compress(lambda step: codec)"
         )
 
 

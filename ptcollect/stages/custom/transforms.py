@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fresh_copy
 from ptcollect.foundation.leaves.traced import find_storage, split_tensors
 from ptcollect.foundation.leaves.tree import Donated, Leaves, sort_leaves
@@ -146,10 +146,9 @@ async def _update_custom(
     if not transform.stateful:
         return result, new_states
     if _list_versions(states[0]) != versions:
-        warn_caller(
-            f"{transform._locate_code()} modifies its state in place, so a skipped step cannot be undone, and NaN or "
-            "Inf from one overflow stays in the state; return new tensors in new dicts",
-            RuntimeWarning,
+        raise PipelineError(
+            f"{transform._locate_code()} modifies its state in place, so a skipped step could not be undone, and NaN "
+            "or Inf from one overflow would stay in the state; return new tensors in new dicts"
         )
     # The caller may overwrite both trees, as the DDP hook does.
     own_state = _copy_shared(new_states[0], inputs)
