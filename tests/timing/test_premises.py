@@ -162,40 +162,12 @@ async def summed(x, comm):
     return torch.cat(await comm.fork([average_half(half) for half in x.chunk(2)]))
 
 
-class OrderlyRank(VirtualRank):
-    """Its gradients arrive in the order in which the buckets are launched."""
-
-    def begin_call(self, gradients, backward_order, options, **keywords):
-        super().begin_call(gradients, sorted(backward_order, reverse=True), options, **keywords)
+def test_an_all_reduce_under_the_same_peers_declaration_raises():
+    with pytest.raises(pc.PipelineError, match=r"summed \(.*test_premises.py.*makes an all-reduce.*remove same_peers"):
+        run_during_backward(summed(), [4] * 3, 2)
 
 
-class OvertakingRank(VirtualRank):
-    """The gradient of its second bucket arrives only after the third bucket has started."""
-
-    def begin_call(self, gradients, backward_order, options, **keywords):
-        super().begin_call(gradients, ["p2", "p0", "p1"], options, **keywords)
-        super().produce_gradient()
-        super().produce_gradient()
-
-    def produce_gradient(self):
-        if ["p0"] in self.arrivals.taken:
-            super().produce_gradient()
-
-
-def test_an_all_reduce_under_the_same_peers_declaration_only_warns_if_the_buckets_keep_their_order():
-    for seed in range(5):
-        with pytest.warns(RuntimeWarning, match=r"makes an all-reduce.*summed \(.*test_premises.py.*remove same_peers"):
-            means = run_during_backward(summed(), [4] * 3, 2, seed, OrderlyRank)
-        assert means == [[5.0, 6.0, 7.0]] * 2
-
-
-@pytest.mark.filterwarnings("ignore:a stage that declares same_peers makes an all-reduce")
-def test_an_all_reduce_under_the_same_peers_declaration_raises_if_a_bucket_has_overtaken_another():
-    with pytest.raises(pc.PipelineError, match=r"summed \(.*test_premises.py.*has overtaken.*remove same_peers"):
-        run_during_backward(summed(), [4] * 3, 2, make_rank=OvertakingRank)
-
-
-def test_peers_that_change_under_the_same_peers_declaration_warn():
+def test_peers_that_change_under_the_same_peers_declaration_raise():
     @pc.reducer(same_peers=True)
     async def one_peer_at_a_time(x, comm):
         total = x.clone()
@@ -204,8 +176,8 @@ def test_peers_that_change_under_the_same_peers_declaration_warn():
             total += comm.decode((await comm.exchange(send={target: comm.encode(x)}, recv={source: len(x)}))[source])
         return total / comm.size
 
-    with pytest.warns(RuntimeWarning, match=r"changes its peers within a call.*one_peer_at_a_time.*remove same_peers"):
-        assert run_during_backward(one_peer_at_a_time(), [4, 4], 3) == [[10.0, 11.0]] * 3
+    with pytest.raises(pc.PipelineError, match=r"one_peer_at_a_time.*changes its peers.*remove same_peers"):
+        run_during_backward(one_peer_at_a_time(), [4, 4], 3)
 
 
 def test_a_subclass_that_overrides_update_does_not_inherit_the_same_peers_declaration():
