@@ -26,6 +26,11 @@ def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> boo
         return False
     if transform.works_on != "parameters" and any(map(runs_on_weights, earlier)):
         return False  # it would get the weights in every local step, and not the mean of a round
+    return suits_mean(transform)
+
+
+def suits_mean(transform: Transform) -> bool:
+    """Return whether `transform` has a meaning without a reducer to wrap."""
     is_about_sending = transform.sends or transform.loses or transform.in_fragments or transform.round_schedule
     if is_about_sending or "residual" in transform.merges:
         return False

@@ -59,7 +59,14 @@ def _suggest_pipeline(value: Any) -> str:
         return ""
     stages = value.list_chained_stages()
     lacks_feedback = any(stage.loses for stage in stages) and all(stage.name != "error_feedback" for stage in stages)
-    return f"; add a reducer: chain({value!r}, {suggest_ending(value)}){feedback if lacks_feedback else ''}"
+    return f"; add a reducer: {suggest_chain(value)}{feedback if lacks_feedback else ''}"
+
+
+def suggest_chain(transform: Any) -> str:
+    """Return the code of a chain of `transform` and a reducer, for error messages."""
+    if any(stage.name == "partition" and stage.stateful for stage in transform.list_chained_stages()):
+        return f"chain(average(), {transform!r})"
+    return f"chain({transform!r}, {suggest_ending(transform)})"
 
 
 def suggest_ending(transform: Any) -> str:

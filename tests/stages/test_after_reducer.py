@@ -94,8 +94,8 @@ def test_scale_schedule_after_the_reducer_works_under_fsdp(rank, n, text):
 
 
 def test_trailing_momentum_without_any_reducer_raises():
-    with pytest.raises(pc.PipelineError, match="no reducer after it"):
-        pc.chain(pc.scale(2.0), pc.momentum())
+    with pytest.raises(pc.PipelineError, match="has no reducer, so it cannot run on a tree"):
+        pc.chain(pc.scale(2.0), pc.momentum())(draw(0, 1)[0])
 
 
 @on_ranks(2)

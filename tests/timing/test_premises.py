@@ -197,6 +197,7 @@ def test_all_built_in_transforms_declare_the_same_peers():
     assert {kind.__name__ for kind in kinds} - {"_BatchedLowRank"} == {
         "Transform",
         "Prefix",
+        "LatePartition",
         "FunctionTransform",
         "NodeMeans",
     }
