@@ -13,6 +13,7 @@ from torch import Tensor
 from ptcollect.errors import PipelineError
 from ptcollect.interpreters.planning.clock import Wait
 from ptcollect.interpreters.step.schedule import Task
+from ptcollect.stages.comm.layouts import UNEQUAL_LAYOUTS
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request
 
 
@@ -36,6 +37,10 @@ class Network:
 
     def __init__(self) -> None:
         self.mail: defaultdict[tuple[Any, ...], deque[Packet]] = defaultdict(deque)
+        self.layouts: defaultdict[tuple[Any, ...], deque[int]] = defaultdict(deque)
+        """The `About.layout` of each message in `mail`."""
+        self.forms: defaultdict[tuple[Any, ...], dict[int, tuple[int, int]]] = defaultdict(dict)
+        """The layout and the bytes of each rank's part of an all-reduce."""
         self.expected: Counter[tuple[Any, ...]] = Counter()
         """The number of receives posted per mailbox. In gloo, a send completes only once its receive is posted."""
         self.sent: Counter[tuple[Any, ...]] = Counter()
@@ -87,6 +92,7 @@ class WaitingForMail(_Waiting):
             if packet.data.numel():
                 box = (group, me, peer, task.tag)
                 network.mail[box].append(Packet(packet.data.clone(), packet.numel))
+                network.layouts[box].append(request.about.layout)
                 network.sent[box] += 1
                 self.sends[peer] = (box, network.sent[box])
 
@@ -107,6 +113,8 @@ class WaitingForMail(_Waiting):
         for peer, (numel, size) in self.request.receive.items():
             if size:
                 data = self.network.mail[self.boxes[peer]].popleft().data
+                if self.network.layouts[self.boxes[peer]].popleft() != self.request.about.layout:
+                    raise PipelineError(f"{self._where()}: rank {peer} {UNEQUAL_LAYOUTS}")
             else:
                 data = torch.empty(0, dtype=torch.uint8, device=self.request.device)
             if data.numel() != size:
@@ -130,6 +138,7 @@ class WaitingForAll(_Waiting):
         self.key = group, number
         self.parts = network.collectives[self.key]
         self.parts[me] = request.read().clone()
+        network.forms[self.key][me] = request.about.layout, self.parts[me].nbytes
 
     def ready(self) -> bool:
         return len(self.parts) == len(self.group)
@@ -140,12 +149,26 @@ class WaitingForAll(_Waiting):
 
     def result(self) -> Tensor:
         if self.key not in self.network.sums:
+            if self.request.about.layout:
+                self._compare_parts()
             total = self.parts[0].clone()
             for rank in range(1, len(self.group)):
                 total += self.parts[rank]
             self.network.sums[self.key] = total
         self.request.write(self.network.sums[self.key])
         return self.request.tensor
+
+    def _compare_parts(self) -> None:
+        forms = self.network.forms[self.key]
+        own_layout, expected = forms[self.me]
+        for peer, (layout, nbytes) in forms.items():
+            if layout != own_layout:
+                raise PipelineError(f"{self._where()}: rank {peer} {UNEQUAL_LAYOUTS}")
+            if nbytes != expected:
+                raise PipelineError(
+                    f"rank {peer} sent {nbytes} bytes where {expected} bytes are expected {self._where()}; all ranks "
+                    "of an all-reduce must compute the same size"
+                )
 
 
 Waiting: TypeAlias = WaitingForMail | WaitingForAll

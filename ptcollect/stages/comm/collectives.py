@@ -57,7 +57,7 @@ class Collective(Request[Tensor]):
         places = {}
         if self.kind != "reduce_scatter":
             places = {rank: self._get_part(self.out, index).view(torch.uint8) for rank, index in peers.items()}
-        exchange = Exchange(self.about, send, receive, self.device, places, control=False)
+        exchange = Exchange(self.about, send, receive, self.device, places, control=False, is_collective=True)
         exchange.made_at = self.made_at
         return exchange
 

@@ -86,6 +86,7 @@ async def apply_with_checks(
 
 def _enter_custom(transform: Stage, context: Context) -> Context:
     """Return the context for the custom `transform`."""
+    context = context.replace(_has_custom_sizes=True)
     if context.step is not UNCOUNTED:
         return context
     if transform.round_schedule is not None:  # without a counter it is Schedule(1), which is right at any step
