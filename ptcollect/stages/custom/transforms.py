@@ -18,6 +18,7 @@ from ptcollect.stages.comm.watched_step import UNCOUNTED, watch_step
 from ptcollect.stages.conform import conform_to_input
 from ptcollect.stages.custom.inner_calls import check_inner_call, check_leaf_order, init_added_leaves
 from ptcollect.stages.custom.marks import keep_stored_marks, mark_leaves
+from ptcollect.stages.custom.sharded_matrices import watch_shards
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 from ptcollect.stages.transform_state import flatten_state, nest_state
@@ -142,7 +143,10 @@ async def _update_custom(
     enclosing = EnclosingTransform(transform, inner, context.codec)
     context = context.replace(_enclosing=(*context._enclosing, enclosing))
 
-    result, new_state = await _await_update(pipeline, tree, states, context)
+    update = _await_update(pipeline, tree, states, context)
+    if context.wire.sharding and not transform.elementwise:
+        update = watch_shards(update, pipeline, tree, context)
+    result, new_state = await update
     new_states = _flatten_checked_state(transform, _drop_donation(new_state))
     if not transform.stateful:
         return result, new_states
