@@ -1,13 +1,14 @@
 """`seed=` selects the random numbers of every stage that draws some."""
 
+import os
 import pickle
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.kernels.dispatch import run_eagerly
 from tests.support.ranks import on_ranks
 
 C = pc.codecs
@@ -43,7 +44,7 @@ def test_the_mean_over_the_seeds_of_a_dither_is_the_input_and_the_kernel_agrees(
     for seed in range(64):
         codec = CODECS[name](seed=seed)
         packet = codec.encode(x, KEY)
-        with run_eagerly():
+        with mock.patch.dict(os.environ, PTCOLLECT_KERNELS="0"):
             assert torch.equal(packet, codec.encode(x, KEY))
         decoded.append(codec.decode(packet, len(x), x.dtype))
     assert (torch.stack(decoded).mean(0) - x).norm() < 0.3 * (decoded[0] - x).norm()

@@ -218,7 +218,9 @@ FAULTS = {
     "correct declarations.*does not return the mean": pc.reducer(take_soft_maximum)(),
     "correct declarations.*`copies`": pc.reducer(copies=True)(take_mean)(),
     "correct declarations.*`keeps_dropped`": pc.reducer(keeps_dropped=True)(take_mean)(),
-    "correct declarations.*`same_peers`": pc.reducer(consensus=False, averages=False, same_peers=True)(rotate)(),
+    "correct declarations.*`same_peers`": pc.reducer(consensus=False, averages=False, same_peers=True, uses_step=True)(
+        rotate
+    )(),
     "consistency with pc.vmap": declare(draw_from_global_seed),
     "derivatives": pc.reducer(consensus=False, averages=False, transpose="self")(shift_right.function)(),
 }
@@ -269,14 +271,13 @@ def test_an_error_about_nan_says_that_the_check_injected_it():
     assert caught.value.__notes__[-1].startswith("check_pipeline injected NaN")
 
 
-@pytest.mark.filterwarnings("ignore:on several nodes")
 @pytest.mark.parametrize(
     "combine", [lambda g: g - g.mean(), lambda g: g * 1e-3 / g.norm()], ids=["center", "normalize"]
 )
 def test_a_small_dependence_on_other_elements_inside_shard_is_not_taken_for_rounding(combine):
-    @pc.transform(consensus=True, leafwise=True)
+    @pc.transform(consensus=True, leafwise=True, elementwise=True)
     async def combines(tree, reduce):
         return await reduce({path: combine(g) for path, g in tree.items()})
 
-    with pytest.raises(AssertionError, match="depends on other elements; move it before `shard`"):
+    with pytest.raises(AssertionError, match="depends on other elements; remove `elementwise`"):
         check_pipeline(pc.chain(pc.shard(), combines(), RING), like={"w": torch.zeros(256, 256)})

@@ -6,7 +6,6 @@ import torch
 import ptcollect as pc
 from ptcollect.testing import check_pipeline
 from tests.support import unusual_codecs
-from tests.support.combinations import by_pairs
 from tests.support.copied_stages import QUANTIZERS, copy_stage, declared_e5m2
 from tests.support.unusual_codecs import by_largest, derive, divide_rows, min_max, sparse_ternary, unguarded_terngrad
 

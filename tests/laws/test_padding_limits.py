@@ -99,7 +99,7 @@ def test_a_scale_from_the_spread_sees_no_padding_at_the_end_of_a_peers_part(back
 def test_a_scale_from_the_spread_cannot_declare_blocks(spread):
     codec = derive(by_spread, scale_shared_by="block")(spread)
     for use in (pc.compress, pc.codecs.rotated, lambda values: pc.codecs.topk(chunk=64, values=values)):
-        with pytest.raises(ValueError, match='by_spread declares.*loses a block of similar values.*declare "leaf"'):
+        with pytest.raises(ValueError, match=r'by_spread declares.*loses a block of similar values.*declare "leaf"'):
             use(codec)
 
 

@@ -168,14 +168,13 @@ def test_small_leaves_get_shorter_blocks_or_whole_fixed_ones(codec, size):
     assert pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), trees).bytes[0] == 10 * size
 
 
-def test_a_huge_fixed_block_gets_no_padding():
+def test_a_huge_fixed_block_cannot_be_shared_by_leaves():
     class huge(C.BlockCodec):
         bits, block, quantised, scale_shared_by = 8, 1 << 30, my_int8.quantised, "block"
 
     trees = [{"a": torch.ones(30), "b": torch.ones(30)}] * 3
-    with pytest.warns(RuntimeWarning, match="too long to pad to"):
-        run = pc.simulate(pc.chain(pc.bucketize(), pc.compress(huge()), pc.average()), trees)
-    assert run.bytes[0] == 4 * (20 + 2)
+    with pytest.raises(pc.PipelineError, match="too long to pad to"):
+        pc.simulate(pc.chain(pc.bucketize(), pc.compress(huge()), pc.average()), trees)
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def test_reading_the_step_without_declaring_uses_step_raises(is_traceable):
             return await super().update(inner, {path: g + context.step for path, g in tree.items()}, state, context)
 
     for run in (lambda pipeline: run_steps(pipeline, 1), lambda pipeline: pc.vmap(pipeline)(GRADS)):
-        with pytest.raises(pc.PipelineError, match=r"^shifted\(\) reads the step.*uses_step=True"):
+        with pytest.raises(pc.PipelineError, match=r"^shifted\(\).update .* reads the step.*uses_step=True"):
             run(pc.chain(passes(), shifted(), MEAN))
     counted = pc.chain(shifted(), MEAN, pc.scale(lambda step: 1.0))
     assert_close(run_steps(counted, 3)[2].trees[0], GRADS.mean(0) + 2)

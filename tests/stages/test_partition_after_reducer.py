@@ -74,13 +74,17 @@ def test_it_has_a_derivative_under_vmap():
 
 @on_ranks(2, has_ddp=(False, True))
 def test_it_trains_under_attach_and_resumes(rank, n, has_ddp):
-    class Model(nn.ParameterDict):
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.w, self.b = (nn.Parameter(torch.zeros(5, dtype=torch.float64)) for _ in range(2))
+
         def forward(self, grads):
-            return sum((self[path] * leaf).sum() for path, leaf in grads.items())
+            return sum((getattr(self, path) * leaf).sum() for path, leaf in grads.items())
 
     saved = None
     for step in range(2):
-        module = Model({path: torch.zeros(5, dtype=torch.float64) for path in ("w", "b")})
+        module = Model()
         model = nn.parallel.DistributedDataParallel(module) if has_ddp else module
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         handle = pc.attach(build(HALF), model, optimizer)
@@ -90,7 +94,7 @@ def test_it_trains_under_attach_and_resumes(rank, n, has_ddp):
         optimizer.step()
         saved = handle.state_dict()
         handle.remove()
-    assert_close({path: param.grad for path, param in module.items()}, expect([n, n]))
+    assert_close({path: param.grad for path, param in module.named_parameters()}, expect([n, n]))
 
 
 def test_a_rule_without_consensus_makes_the_chain_lose_it():

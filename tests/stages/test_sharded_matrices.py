@@ -36,7 +36,7 @@ def compute_gradient(pipeline, rank, shape):
     mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
     model = fully_shard(nn.Linear(4, 8), mesh=mesh)
     pc.attach(pipeline, model, group=mesh["replicate"])
-    model(torch.arange(4.0) + rank).sum().backward()
+    model(torch.arange(4.0)[None] + rank).sum().backward()
     return model.weight.grad.full_tensor()
 
 

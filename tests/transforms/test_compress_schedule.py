@@ -1,7 +1,6 @@
 """Test `compress(schedule)`: each step matches its fixed codec, and unsupported uses suggest `piecewise`."""
 
 import pickle
-import warnings
 from dataclasses import dataclass
 
 import pytest

@@ -59,8 +59,7 @@ def test_a_seed_reaches_the_dither(make):
     x = torch.arange(700.0).sin()
     packets = [run_triton(make(seed=seed), Hop(Row.over(x), x.dtype)) for seed in (0, 7)]
     assert not torch.equal(*packets)
-    with run_eagerly():
-        assert torch.equal(packets[1], make(seed=7).encode(x, KEY))
+    assert torch.equal(packets[1], run_eagerly(make(seed=7), Hop(Row.over(x), x.dtype), encodes=True))
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
             if numbers and (number := _read_number(leaf)) is not None:
                 scalars[path] = number
                 leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
-            elif not (sparse and isinstance(leaf, Tensor) and leaf.is_sparse):
+            elif not (sparse and getattr(leaf, "is_sparse", False)):
                 leaves[path] = _check_leaf(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf

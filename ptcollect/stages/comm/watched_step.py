@@ -40,6 +40,6 @@ class WatchedStep:
         if module.partition(".")[0] in ("ptcollect", "dataclasses"):
             return UNCOUNTED
         raise PipelineError(
-            f"{holder._step_reader!r} reads the step, which would stay 0 because no stage counts the steps; declare "
+            f"{holder._step_reader} reads the step, which would stay 0 because no stage counts the steps; declare "
             "uses_step=True in the class or in @reducer, or under @transform, add the parameter step"
         )

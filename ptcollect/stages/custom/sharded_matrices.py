@@ -11,13 +11,11 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, TypeVar
 
-import torch
-from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.traced import find_storage, split_tensors
+from ptcollect.foundation.leaves.traced import split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
@@ -29,6 +27,7 @@ _FACTORIZATIONS = {
     *("svd", "svd_lowrank", "pca_lowrank", "qr", "pinverse"),
 }
 _PRODUCTS = {"matmul", "mm", "__matmul__"}
+_CONSTANT = object()  # the origin of a tensor that is made from no other, as a random rotation is
 
 
 async def watch_shards(update: Coroutine[Any, Any, T], pipeline: Pipeline, tree: Leaves, context: Context) -> T:
@@ -69,31 +68,36 @@ class _ShardWatch(TorchFunctionMode):
         super().__init__()
         self._location = location
         self._paths = {tuple(sorted((len(leaf), leaf.numel() // len(leaf)))): path for path, leaf in shards.items()}
-        self._constants = WeakIdKeyDictionary()  # made from no input, as a random rotation is
+        self._origins = WeakIdKeyDictionary()  # equal for the tensors that are computed from one tensor alone
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
+        if not _is_called_by_user():
+            return function(*args, **kwargs or {})
         tensors, name = split_tensors((args, kwargs))[0], getattr(function, "__name__", "")
-        is_constant = all(x in self._constants for x in tensors)
-        if not is_constant and _mixes_rows(name, tensors):
-            path = self._paths.get(tuple(sorted(tensors[0].shape)))
-            if path is not None and _is_called_by_user():
-                raise PipelineError(
-                    f"{self._location} calls {name} on this rank's shard of leaf {path!r}, which is another method "
-                    'than on the whole matrix; call the pipeline on the full gradients, as under "Whole matrices '
-                    'under HSDP" in docs/methods.md'
-                )
+        origins = [self._origins.setdefault(x, object()) for x in tensors]
+        path = self._paths.get(tuple(sorted(tensors[0].shape))) if _mixes_rows(name, origins) else None
+        if path is not None:
+            raise PipelineError(
+                f"{self._location} calls {name} on this rank's shard of leaf {path!r}, which is another method than "
+                'on the whole matrix; call the pipeline on the full gradients, as under "Whole matrices under HSDP" '
+                "in docs/methods.md"
+            )
         result = function(*args, **kwargs or {})
-        if is_constant and isinstance(result, Tensor):
-            self._constants[result] = True
+        variables = set(origins) - {_CONSTANT}
+        if len(variables) < 2:
+            for x in split_tensors(result)[0]:
+                self._origins[x] = next(iter(variables), _CONSTANT)
         return result
 
 
-def _mixes_rows(name: str, tensors: Sequence[Tensor]) -> bool:
-    """Return whether the call is a factorization, or a matrix times its transpose, as in Newton-Schulz or Shampoo."""
+def _mixes_rows(name: str, origins: Sequence[object]) -> bool:
+    """Return whether the call is a factorization, or multiplies a matrix by itself, as Newton-Schulz and Shampoo do."""
+    if not origins or origins[0] is _CONSTANT:
+        return False
     if name in _PRODUCTS:
-        return len(tensors) == 2 and find_storage(tensors[0]) == find_storage(tensors[1])
+        return origins[0] is origins[1]
     return name in _FACTORIZATIONS
 
 

@@ -85,14 +85,14 @@ async def apply_with_checks(
     return result, new_states
 
 
-def _enter_custom(transform: Stage, context: Context) -> Context:
+def _enter_custom(transform: Any, context: Context) -> Context:
     """Return the context for the custom `transform`."""
     context = context.replace(_has_custom_sizes=True)
     if context.step is not UNCOUNTED:
         return context
     if transform.round_schedule is not None:  # without a counter it is Schedule(1), which is right at any step
         return context.replace(step=UNCOUNTED)
-    return watch_step(context, transform)
+    return watch_step(context, transform._locate_code())
 
 
 def _order_leaves(transform: Stage, tree: Leaves, context: Context) -> Leaves:

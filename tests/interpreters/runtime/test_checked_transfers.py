@@ -35,7 +35,7 @@ async def ragged(x, comm, *, request="exchange", extra=0):
 @pc.transform(consensus=True)
 async def reshaped(tree, reduce, context, *, shape=(2, 3), sums=False):
     """Rank 0 adds a leaf of `shape`, and the others one of (2, 3)."""
-    extra = torch.ones(shape if context.rank == 0 else (2, 3))
+    extra = next(iter(tree.values())).new_ones(shape if context.rank == 0 else (2, 3))
     if sums:
         await context.all_reduce(extra)
         return await reduce(tree)
@@ -44,9 +44,13 @@ async def reshaped(tree, reduce, context, *, shape=(2, 3), sums=False):
 
 
 MISTAKES = [
-    *[(ragged(request, extra), SIZES) for request in ("exchange", "all_gather", "all_reduce") for extra in (-1, 4)],
-    (ragged("reduce_scatter", 1), SIZES),
-    (ragged("all_to_all", -4), f"{SIZES}|deadlock"),
+    *[
+        (ragged(request, extra=extra), SIZES)
+        for request in ("exchange", "all_gather", "all_reduce")
+        for extra in (-1, 4)
+    ],
+    (ragged("reduce_scatter", extra=1), SIZES),
+    (ragged("all_to_all", extra=-4), f"{SIZES}|deadlock"),
     (pc.chain(reshaped((2, 2)), pc.bucketize(), pc.ring_reduce()), SHAPES),
     (pc.chain(reshaped((3, 2)), pc.average()), SHAPES),
     (pc.chain(reshaped((2, 4)), pc.all_reduce()), SHAPES),
@@ -80,4 +84,4 @@ def test_unequal_sizes_raise_on_all_ranks_and_equal_ones_give_the_mean(rank, n, 
 @on_ranks(4)
 def test_a_rank_whose_neighbors_agree_raises_too(rank, n):
     with pytest.raises(pc.PtcollectError, match=SIZES):
-        ragged("all_reduce", 1000)(torch.ones(8))
+        ragged("all_reduce", extra=1000)(torch.ones(8))
