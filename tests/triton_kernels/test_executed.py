@@ -42,6 +42,14 @@ def run_kernel(codec, hop):
     return packet
 
 
+@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+def test_a_seed_reaches_the_compiled_dither(make):
+    codec, x = make(seed=7), torch.arange(300.0).sin()
+    with execute_launches("sm_90"):
+        packet = run_kernel(codec, Hop(Row.over(x), x.dtype))
+    assert torch.equal(packet, run_eagerly(codec, Hop(Row.over(x), x.dtype), encodes=True))
+
+
 def passes_self_check(case, *, encodes):
     """Run the check at first use, which covers stacked packets, without its cache of verdicts."""
     form = case.codec.fused_format

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from fnmatch import fnmatchcase
 
 
+@functools.lru_cache(maxsize=1 << 16)  # called for every leaf at every step
 def matches_pattern(path: str, pattern: str) -> bool:
     """Return whether `path` matches `pattern`, whose brackets are character classes or else stand for themselves.
 

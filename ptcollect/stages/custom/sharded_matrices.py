@@ -68,7 +68,7 @@ class _ShardWatch(TorchFunctionMode):
         super().__init__()
         self._location = location
         self._paths = {tuple(sorted((len(leaf), leaf.numel() // len(leaf)))): path for path, leaf in shards.items()}
-        self._origins = WeakIdKeyDictionary()  # equal for the tensors that are computed from one tensor alone
+        self._origins: Any = WeakIdKeyDictionary()  # equal for the tensors that are computed from one tensor alone
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -97,7 +97,7 @@ def _mixes_rows(name: str, origins: Sequence[object]) -> bool:
     if not origins or origins[0] is _CONSTANT:
         return False
     if name in _PRODUCTS:
-        return origins[0] is origins[1]
+        return origins[0] in origins[1:2]
     return name in _FACTORIZATIONS
 
 
