@@ -31,6 +31,7 @@ from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
 from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.orthonormal import draw_basis
 
 
 @dataclass(frozen=True)
@@ -54,9 +55,8 @@ class Trial:
     def simulate(self, trees: Sequence[Any], states: Sequence[State]) -> Simulation:
         # With a loss scale, skip_nonfinite does not warn of the NaN that is put in on purpose.
         scale = None if self.pipeline.works_on == "parameters" or all(map(_is_finite, trees)) else 1.0
-        return simulate(
-            self.pipeline, trees, states, axes=self.axes, nodes=self._list_nodes(len(trees)), loss_scale=scale
-        )
+        params, nodes = draw_params(self.pipeline, trees), self._list_nodes(len(trees))
+        return simulate(self.pipeline, trees, states, params, axes=self.axes, nodes=nodes, loss_scale=scale)
 
     def _list_nodes(self, ranks: int) -> int | Sequence[int | str] | None:
         """Return the node layout for `ranks` ranks; at twice the world size, the nodes are duplicated."""
@@ -185,8 +185,8 @@ class Trial:
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # torch's, for some operations
-                step = vmap(self.pipeline.update, axes=self.axes)
-                got: Any = step(_stack(trees), _stack(list(map(drop_owner, states))))
+                step, params = vmap(self.pipeline.update, axes=self.axes), draw_params(self.pipeline, trees)
+                got: Any = step(_stack(trees), _stack(list(map(drop_owner, states))), params and _stack(params))
             expected: Any = _stack(run.trees), _stack(list(map(drop_owner, run.states)))
         except (PipelineError, RuntimeError):  # raising an error is allowed; only a wrong result fails
             return
@@ -206,6 +206,14 @@ class Trial:
                     (pulled,) = torch.autograd.grad(result, x, y)
                 matches = torch.isclose((result * y).sum(), (x * pulled).sum())
                 self.require(matches, "derivatives", f"{stage!r} is not linear, or its transpose= is wrong")
+
+
+def draw_params(pipeline: Pipeline, trees: Sequence[Any]) -> list[Any] | None:
+    """Return equal parameters for all ranks, which depend only on the paths and shapes; None if no stage takes them."""
+    if not pipeline.reads_params:
+        return None
+    leaves, _ = flatten(trees[0], numbers=True)
+    return [{path: draw_basis(path, x.shape, torch.float64).to(x) for path, x in leaves.items()}] * len(trees)
 
 
 @contextmanager

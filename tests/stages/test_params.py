@@ -183,6 +183,17 @@ def test_an_argument_with_a_default_keeps_it():
     ]
 
 
+def test_check_pipeline_passes_params():
+    pc.testing.check_pipeline(SYNC)
+
+    @pc.transform(consensus=True, elementwise=True, leafwise=True)
+    async def project(tree, reduce, params):
+        return await reduce({path: g - params[path] * (g * params[path]).sum() for path, g in tree.items()})
+
+    with pytest.raises(AssertionError, match="remove `elementwise`"):
+        pc.testing.check_pipeline(pc.chain(project(), pc.average()))
+
+
 def test_plan_passes_params():
     cost = pc.plan(pc.chain(pc.stateless(decay), pc.average()), {"w": torch.ones(100)}, world=2, link=pc.Link("1gbit"))
     assert cost.bytes[0] == 400

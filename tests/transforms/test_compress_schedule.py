@@ -1,7 +1,6 @@
 """Test `compress(schedule)`: each step matches its fixed codec, and unsupported uses suggest `piecewise`."""
 
 import pickle
-import warnings
 from dataclasses import dataclass
 
 import pytest
@@ -173,13 +172,14 @@ def test_a_schedule_may_be_undefined_at_steps_that_a_custom_transform_does_not_p
 
 
 @on_ranks(2)
-def test_a_schedule_may_give_each_rank_its_own_seed(rank, n):
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # seed= is deprecated
-        codec = pc.codecs.int8(stochastic=True, seed=1 + rank)
+def test_a_schedule_may_give_each_rank_its_own_seed_unless_decoding_reads_it(rank, n):
+    own = pc.chain(pc.compress(lambda step: pc.codecs.int8(stochastic=True, seed=1 + rank)), MEAN)
+    mean, _ = own.update(torch.linspace(0, 1, 9) * (1 + rank), {"step": 0})
+    assert_close(mean, torch.linspace(0, 1.5, 9), rtol=0, atol=0.04)
+    codec = pc.codecs.rotated("int8", seed=1 + rank)
     pipeline, grad = pc.chain(pc.compress(lambda step: codec), MEAN), torch.linspace(0, 1, 9)
-    mean, _ = pipeline.update(grad * (1 + rank), pipeline.init(grad))
-    assert_close(mean, 1.5 * grad, rtol=0, atol=0.04)
+    with pytest.raises(pc.TreeMismatchError, match=r"seed=1.*seed=2"):
+        pipeline.update(grad, pipeline.init(grad))
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fresh_copy
 from ptcollect.foundation.leaves.traced import find_storage, split_tensors
 from ptcollect.foundation.leaves.tree import Donated, Leaves, sort_leaves
@@ -14,9 +14,11 @@ from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.foundation.value import source
 from ptcollect.stages.comm.context import Context, EnclosingTransform
+from ptcollect.stages.comm.watched_step import UNCOUNTED, watch_step
 from ptcollect.stages.conform import conform_to_input
 from ptcollect.stages.custom.inner_calls import check_inner_call, check_leaf_order, init_added_leaves
 from ptcollect.stages.custom.marks import keep_stored_marks, mark_leaves
+from ptcollect.stages.custom.sharded_matrices import watch_shards
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 from ptcollect.stages.transform_state import flatten_state, nest_state
@@ -58,6 +60,8 @@ async def apply_with_checks(
         check_inner_call(transform, ordered, states, context)
         states = init_added_leaves(pipeline, ordered, states, context)
     marks = _mark_inputs(pipeline, ordered, context)
+    if not transform.is_builtin:
+        context = _enter_custom(transform, context)
 
     if transform.engine_hints.takes_donated:  # a built-in transform, or a subclass of one, manages its own memory
         shapes = {} if transform.is_builtin else {path: leaf.shape for path, leaf in ordered.items()}
@@ -79,6 +83,16 @@ async def apply_with_checks(
     if ordered is not tree:
         result = {path: result[path] for path in tree}
     return result, new_states
+
+
+def _enter_custom(transform: Any, context: Context) -> Context:
+    """Return the context for the custom `transform`."""
+    context = context.replace(_has_custom_sizes=True)
+    if context.step is not UNCOUNTED:
+        return context
+    if transform.round_schedule is not None:  # without a counter it is Schedule(1), which is right at any step
+        return context.replace(step=UNCOUNTED)
+    return watch_step(context, transform._locate_code())
 
 
 def _order_leaves(transform: Stage, tree: Leaves, context: Context) -> Leaves:
@@ -129,15 +143,17 @@ async def _update_custom(
     enclosing = EnclosingTransform(transform, inner, context.codec)
     context = context.replace(_enclosing=(*context._enclosing, enclosing))
 
-    result, new_state = await _await_update(pipeline, tree, states, context)
+    update = _await_update(pipeline, tree, states, context)
+    if context.wire.sharding and not transform.elementwise:
+        update = watch_shards(update, pipeline, tree, context)
+    result, new_state = await update
     new_states = _flatten_checked_state(transform, _drop_donation(new_state))
     if not transform.stateful:
         return result, new_states
     if _list_versions(states[0]) != versions:
-        warn_caller(
-            f"{transform._locate_code()} modifies its state in place, so a skipped step cannot be undone, and NaN or "
-            "Inf from one overflow stays in the state; return new tensors in new dicts",
-            RuntimeWarning,
+        raise PipelineError(
+            f"{transform._locate_code()} modifies its state in place, so a skipped step could not be undone, and NaN "
+            "or Inf from one overflow would stay in the state; return new tensors in new dicts"
         )
     # The caller may overwrite both trees, as the DDP hook does.
     own_state = _copy_shared(new_states[0], inputs)

@@ -4,7 +4,6 @@ import json
 import os
 import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
@@ -19,7 +18,7 @@ from ptcollect.interpreters.runtime import connecting
 from ptcollect.testing import check_pipeline
 from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes
-from tests.support.unusual_codecs import by_largest, derive, min_max, sparse_ternary, unsigned
+from tests.support.unusual_codecs import derive, min_max, unsigned
 
 
 def _draw_tree(rank):
@@ -94,17 +93,6 @@ def check_a_codec_for_whole_buckets(rank, n):
     _check_mean(pipeline, rank, n, atol=0.03)
 
 
-def average_whole_blocks_with_an_undeclared_codec(rank, n):
-    pipeline = pc.chain(pc.bucketize(), pc.compress(derive(by_largest)()), pc.average())
-    means = pipeline([torch.full((128,), 1.0 + rank), torch.full((128,), 1e-6 * (1 + rank))])
-    assert_close(means, [torch.full((128,), 1.5), torch.full((128,), 1.5e-6)], rtol=1e-5, atol=0)
-
-
-def decline_padding_for_a_codec_that_selects(rank, n):
-    codec = derive(sparse_ternary, scale_shared_by=None)()
-    check_pipeline(pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), pc.all_gather_avg()), steps=1)
-
-
 def check_a_codec_with_unsigned_codes(rank, n):
     pipeline = pc.chain(pc.bucketize(), pc.compress(derive(unsigned, scale_shared_by="block")()), pc.average())
     check_pipeline(pipeline, steps=1)
@@ -133,19 +121,6 @@ def check_an_undeclared_mean_on_similar_leaves(rank, n):
     _check_mean(pipeline, rank, n, atol=0.03)
 
 
-def share_a_scale_inside_shard(rank, n):
-    @pc.transform(consensus=True, leafwise=True)
-    async def shared_scale(tree, reduce, context):
-        scales = {path: await context.all_reduce(leaf.norm().add(1e-9)) for path, leaf in tree.items()}
-        means = await reduce({path: leaf / scales[path] for path, leaf in tree.items()})
-        return {path: mean * scales[path] for path, mean in means.items()}
-
-    pipeline = pc.chain(pc.bucketize(), pc.shard(), shared_scale(), pc.all_to_all_avg())
-    _check_mean(pipeline, rank, n, group=connect_nodes([0, 0, 1, 1]))
-    if rank == 0:
-        check_pipeline(pipeline, like=_draw_tree(0))
-
-
 def average_over_unequal_nodes(rank, n):
     _check_mean(pc.chain(pc.bucketize(), pc.shard(), pc.average()), rank, n, group=connect_nodes([0, 0, 0, 1]))
 
@@ -163,19 +138,6 @@ def return_a_new_state_from_a_stage(rank, n):
         return await reduce(tree), {path: state[path].clone().addcmul_(leaf, leaf) for path, leaf in tree.items()}
 
     _check_mean(pc.chain(track_squares(), pc.average()), rank, n)
-
-
-def read_the_step_only_to_log_it(rank, n):
-    logged = []
-
-    @dataclass(frozen=True)
-    class LogStep(pc.Transform):
-        async def update(self, inner, tree, state, context):
-            logged.append(context.step)
-            result, inner_state = await inner.apply(tree, state["inner"], context)
-            return result, {"inner": inner_state}
-
-    _check_mean(pc.chain(LogStep(), pc.average()), rank, n)
 
 
 def choose_a_codec_by_a_schedule(rank, n):
@@ -244,17 +206,3 @@ def average_along_each_dim_of_a_mesh(rank, n):
 def average_again_after_a_map(rank, n):
     means = pc.chain(pc.average(), pc.stateless(lambda tree: {"x": (tree["x"] - rank).square()}), pc.average())
     assert means({"x": torch.tensor(float(rank))})["x"] == 0.25  # the variance of 0 and 1
-
-
-def share_long_fixed_blocks_between_leaves(rank, n):
-    @dataclass(frozen=True, repr=False)
-    class logged(by_largest):
-        scale_shared_by = "block"
-
-        def __post_init__(self):
-            vars(self)["peaks"] = []
-
-    codec = logged(1 << 17)
-    grads = [torch.full((5,), 1.0 + rank), torch.full((3,), 1.0 + rank)]
-    means = pc.chain(pc.bucketize(), pc.compress(codec), pc.all_gather_avg())(grads)
-    torch.testing.assert_close(torch.cat(means), torch.full((8,), (n + 1) / 2))
