@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ class Dispatcher(Engine):
 
     def run(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
         caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
-        may_cut = pipeline.calls_user_code and "differentiable" not in options and torch.is_grad_enabled()
+        may_cut = pipeline.has_custom_code and "differentiable" not in options and torch.is_grad_enabled()
         if may_cut and not may_be_traced():
             outcome = _run_user_code(pipeline, tree, state, options, caller)
         else:
@@ -63,9 +64,7 @@ def run_for_adapter(
 def _run_user_code(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
     """Run a call without autograd. If a stage captures a tensor with a derivative, the results raise in backward."""
     watch = start_watch(pipeline, tree, state, options.get("params"))
-    if watch is None:
-        return engine.run(pipeline, tree, state, options, caller)
-    with watch:
+    with watch or nullcontext():
         outcome = engine.run(pipeline, tree, state, options, caller)
     return outcome._replace(tree=refuse_backward(outcome.tree, Cut())) if end_watch(pipeline, watch) else outcome
 

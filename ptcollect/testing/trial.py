@@ -22,7 +22,7 @@ from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.traced import map_tensors, split_tensors
 from ptcollect.foundation.leaves.tree import NAMESPACE, flatten
 from ptcollect.foundation.state.checkpoint import common_part, own_part, pack_checkpoint
-from ptcollect.foundation.state.formats import drop_owner
+from ptcollect.foundation.state.formats import reset_owner
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.interpreters.functional.vmap import vmap
@@ -186,8 +186,8 @@ class Trial:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # torch's, for some operations
                 step, params = vmap(self.pipeline.update, axes=self.axes), draw_params(self.pipeline, trees)
-                got: Any = step(_stack(trees), _stack(list(map(drop_owner, states))), params and _stack(params))
-            expected: Any = _stack(run.trees), _stack(list(map(drop_owner, run.states)))
+                got: Any = step(_stack(trees), _stack(list(map(reset_owner, states))), params and _stack(params))
+            expected: Any = _stack(run.trees), _stack(list(map(reset_owner, run.states)))
         except (PipelineError, RuntimeError):  # raising an error is allowed; only a wrong result fails
             return
         accessors, values, _ = optree.tree_flatten_with_accessor(expected, namespace=NAMESPACE)

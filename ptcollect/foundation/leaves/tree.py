@@ -55,6 +55,8 @@ class Structure:
     """The original DTensor leaves, by path."""
     numbers: Mapping[str, Any] = field(default_factory=dict, compare=False)
     """The original Python number leaves, by path."""
+    other_types: frozenset[type] = field(default=frozenset(), compare=False)
+    """The original types of the leaves that were not plain tensors."""
 
     def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
         """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
@@ -85,10 +87,12 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
     leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
     dtensors: Leaves = {}
     scalars: dict[str, Any] = {}
+    other_types = frozenset[type]()
     for path, leaf in leaves.items():
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
             if _adopt_torch_node(type(leaf)):
                 return flatten(tree, sparse=sparse, numbers=numbers)
+            other_types |= {type(leaf)}
             if numbers and (number := _read_number(leaf)) is not None:
                 scalars[path] = number
                 leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
@@ -96,7 +100,7 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
                 leaves[path] = _check_leaf(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
-    return leaves, Structure(spec, paths, written, dtensors, scalars)
+    return leaves, Structure(spec, paths, written, dtensors, scalars, other_types)
 
 
 def name_leaves(tree: Any) -> dict[str, Any]:

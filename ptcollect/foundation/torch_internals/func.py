@@ -54,8 +54,15 @@ def list_batch_levels(tensor: Tensor) -> set[int]:
 suspend_subclasses = torch._C.DisableTorchFunctionSubclass
 """A context within which tensors of a subclass act as plain ones."""
 
-is_view = Tensor._is_view
-"""Return whether autograd takes a tensor for a view of another."""
+
+def find_base(tensor: Tensor) -> Tensor | None:
+    """Return the tensor of which `tensor` is a view, if any."""
+    return tensor._base
+
+
+def in_custom_forward() -> bool:
+    """Return whether the ``forward`` of an autograd function is running. Unlike ``no_grad``, it disables tangents."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
 
 
 class PlainSubclass(Tensor):

@@ -56,13 +56,10 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
     return library
 
 
-def define_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
-    """Like `define_ordered_operator`, for an operator whose result is always used."""
-    library: Any = torch.library.Library("ptcollect", "FRAGMENT")  # type: ignore[no-untyped-call]
-    library.define(name + schema, tags=(torch.Tag.cudagraph_unsafe,))
-    library.impl(name, real, "CompositeExplicitAutograd")
-    torch.library.register_fake(f"ptcollect::{name}", fake, lib=library)
-    return library
+def call_after_tracing(function: Callable[[torch.fx.GraphModule], None]) -> None:
+    """Pass the graph that `torch.compile` is tracing to `function` once it is complete, before a backend gets it."""
+    translator = _part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)()
+    translator.output.add_graph_finalizer(function)
 
 
 class PendingWrite(NamedTuple):

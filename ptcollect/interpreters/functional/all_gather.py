@@ -11,9 +11,10 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.cut import find_history
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tensordicts import restore_batch_sizes
-from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten
+from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, name_leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.torch_internals.func import may_be_traced, suspend_transforms
@@ -100,7 +101,8 @@ def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
                 "torch.as_tensor(x).reshape(1), or gather it without tiled=True"
             )
     if not (options.get("differentiable") or may_be_traced()):  # a padded parameter would have a history
-        leaves = {path: leaf.detach() if leaf.is_leaf else leaf for path, leaf in leaves.items()}
+        given, computed = name_leaves(tree), find_history(tree)
+        leaves = {path: given[path] if path in computed else leaf.detach() for path, leaf in leaves.items()}
     padded = {path: _pad_rows(leaves[path], max(by_rank)) for path, by_rank in lengths.items()}
     stacked: Any = StackRanks(axis)(dict.fromkeys(structure.paths) | leaves | padded, **options)
     if is_virtual:

@@ -15,11 +15,10 @@ from torch.overrides import TorchFunctionMode
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.operands import select_operands
 from ptcollect.foundation.leaves.traced import find_storage, has_derivative, map_tensors, split_tensors
 from ptcollect.foundation.leaves.tree import adopt_containers
 from ptcollect.stages.pipeline import Pipeline
-
-_WITHOUT_DERIVATIVE = ("__get__", "detach", "empty_like", "ones_like", "zeros_like", "new_empty", "new_zeros")
 
 
 class CaptureWatch(TorchFunctionMode):
@@ -35,9 +34,9 @@ class CaptureWatch(TorchFunctionMode):
     ) -> Any:
         result = function(*args, **kwargs or {})
         # Where autograd is on, the stage takes a derivative of its own.
-        if torch.is_grad_enabled() or getattr(function, "__name__", "") in _WITHOUT_DERIVATIVE:
+        if torch.is_grad_enabled():
             return result
-        variables = list(filter(has_derivative, split_tensors((args, kwargs))[0]))
+        variables = list(filter(has_derivative, select_operands(function, args, kwargs or {})))
         if variables and any(map(has_fractions, split_tensors(result)[0])):
             self.found.update({id(x): x for x in variables if _identify_memory(x) not in self._given})
         return result
@@ -53,19 +52,19 @@ def _identify_memory(tensor: Tensor) -> object:
 def start_watch(pipeline: Pipeline, tree: Any, state: Any, params: Any) -> CaptureWatch | None:
     """Return a watch for this call of `pipeline`, or None if it runs without.
 
-    A watch slows down every operation. So it covers the calls 1, 2, 4, 8 ..., and each call after one with a finding.
+    A watch slows down every operation. So it covers the calls 1, 2, 4, 8 ..., and its verdict holds until the next.
     """
-    count = vars(pipeline)["_calls_without_capture"] = pipeline._calls_without_capture + 1
+    count = vars(pipeline)["_direct_calls"] = pipeline._direct_calls + 1
     if count.bit_count() > 1:
         return None
     return CaptureWatch(adopt_containers((tree, state, params)))
 
 
-def end_watch(pipeline: Pipeline, watch: CaptureWatch) -> bool:
-    """Return whether the call under `watch` has read a captured tensor."""
-    if watch.found:
-        vars(pipeline)["_calls_without_capture"] = 0
-    return bool(watch.found)
+def end_watch(pipeline: Pipeline, watch: CaptureWatch | None) -> bool:
+    """Record the verdict of `watch`, and return whether the last watched call has read a captured tensor."""
+    if watch is not None:
+        vars(pipeline)["_has_capture"] = bool(watch.found)
+    return pipeline._has_capture
 
 
 def refuse_derivatives(results: Any, captured: Sequence[Tensor], stage: Pipeline) -> Any:

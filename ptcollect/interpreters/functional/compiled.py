@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.cut import Cut, refuse_backward
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import NAMESPACE, name_leaves
 from ptcollect.foundation.options import Options, RunOptions
@@ -29,7 +30,7 @@ from ptcollect.foundation.torch_internals import graphs
 from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform
 from ptcollect.foundation.torch_internals.layouts import Layout, join_tree, split_tree
 from ptcollect.interpreters.functional.captures import end_watch, start_watch
-from ptcollect.interpreters.functional.compiled_cut import cut_scalars, define_cut_operator
+from ptcollect.interpreters.functional.compiled_cut import refuse_differentiable_uses
 from ptcollect.interpreters.functional.stale_captures import explain_stale_capture
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.process_groups import axes_of
@@ -89,11 +90,23 @@ def record(
         graphs.keep_with_graph((pipeline, group))
     read_leaf = _unpack(results, counters.tolist() if has_counters else integers)
     tree, after = [join_tree(part, read_leaf, NAMESPACE) for part in layout[2][:2]]
-    if "differentiable" not in options:
-        tree = cut_scalars(tree, leaves)
+    if "differentiable" not in options and any(map(_has_history, leaves)):
+        if in_dynamo:
+            _watch_uses(key)
+        else:
+            tree = refuse_backward(tree, Cut())
     if "step" not in state:
         return tree, {}
     return tree, make_state(state["step"] + 1, {name: after[name] for name in stages}, owner=owner)
+
+
+def _has_history(leaf: Any) -> bool:
+    return isinstance(leaf, Tensor) and leaf.requires_grad and not leaf.is_leaf
+
+
+@graphs.run_at_trace_time
+def _watch_uses(key: str) -> None:
+    graphs.call_after_tracing(functools.partial(refuse_differentiable_uses, key))
 
 
 def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) -> str:
@@ -166,7 +179,6 @@ def _register(
     why the call cannot be traced ("" if it can).
     """
     _define_operator()
-    define_cut_operator()
     group = Options.read({"group": graphs.unwrap_group(group)}).group
     objects = [pipeline] if group is None else [pipeline, group]
     # The compiler does not initialize the objects that traced code creates.
@@ -250,11 +262,17 @@ def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: Run
     may_cut = pipeline.calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
     watch = start_watch(pipeline, tree, state, options.get("params")) if may_cut else None
     with watch or nullcontext():
-        outcome = engine.run(pipeline, tree, state, options, Caller("compiled call", pipeline, has_float_means=True))
-    if watch is not None and end_watch(pipeline, watch):
+        outcome = engine.run(
+            pipeline,
+            tree,
+            state,
+            options | {"differentiable": False},
+            Caller("compiled call", pipeline, has_float_means=True),
+        )
+    if may_cut and end_watch(pipeline, watch):
         raise PipelineError(
             f"a stage of {pipeline!r} captures a tensor that requires grad, but a pipeline call in a compiled graph "
-            "has no derivative; pass that tensor in params, or pass differentiable=False if it is a constant"
+            "has no derivative; pass that tensor in params, or detach it if it is a constant"
         )
     return outcome
 

@@ -1,59 +1,46 @@
-"""The counterpart of `CutTensor` in a graph: scalars that can be logged, but that raise in a backward pass."""
+"""The counterpart of `CutTensor` in a compiled graph: finds a mean of a loss that enters a differentiable value."""
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
-import torch
-from torch import Tensor
+from torch import Tensor, fx
 
-from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.tree import NAMESPACE
-from ptcollect.foundation.torch_internals import graphs
-from ptcollect.foundation.torch_internals.layouts import join_tree, split_tree
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.operands import select_arguments
 
-_ANCHOR = torch.zeros((), dtype=torch.float32, device="cpu", requires_grad=True)
-"""Makes a result require grad. Unlike the call's input, it keeps no activations alive."""
-
-
-def cut_scalars(results: Any, inputs: list[Any]) -> Any:
-    """Return the tree `results` with scalars that raise in a backward pass, if one of `inputs` has a history."""
-    sources = [leaf for leaf in inputs if isinstance(leaf, Tensor) and leaf.requires_grad and not leaf.is_leaf]
-    if not sources:
-        return results
-    anchor = _ANCHOR if torch.compiler.is_dynamo_compiling() else sources[0]  # `make_fx` may need a fake tensor
-    zero = _Cut.apply(anchor)  # type: ignore[no-untyped-call]
-    leaves, layout = split_tree(results, NAMESPACE)
-    cut = iter([leaf - zero.to(leaf) if _is_float_scalar(leaf) else leaf for leaf in leaves])
-    return join_tree(layout, lambda _: next(cut), NAMESPACE)
+_OBSTACLE = (
+    "a value that requires grad is computed from the result of a pipeline call, which has no derivative in a compiled "
+    "graph; pass differentiable=False if that result is a constant, or else pass differentiable=True, and compile "
+    "without fullgraph=True"
+)
 
 
-def _is_float_scalar(leaf: Any) -> bool:
-    return isinstance(leaf, Tensor) and leaf.is_floating_point() and not leaf.ndim
+def refuse_differentiable_uses(key: str, module: fx.GraphModule) -> None:
+    """Make the call `key` in the traced `module` raise if a value that requires grad depends on its result."""
+    for node in module.graph.nodes:
+        is_call = node.op == "call_function" and isinstance(node.args[0] if node.args else None, str)
+        if is_call and node.args[0] == key and _reaches_variable(node):
+            node.update_arg(3, _OBSTACLE)
+            module.recompile()
 
 
-class _Cut(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, anchor: Tensor) -> Tensor:
-        return torch.zeros_like(anchor)
-
-    @staticmethod
-    def backward(ctx: Any, cotangent: Tensor) -> Any:
-        return torch.ops.ptcollect.refuse_cotangent(cotangent)
-
-
-def _refuse_cotangent(cotangent: Tensor) -> Tensor:
-    if cotangent.any():  # a graph passes zeros for its outputs that are only logged
-        raise PipelineError(
-            "backward has reached the result of a pipeline call in a compiled graph, which has no derivative; pass "
-            "differentiable=False if it is a constant, or else pass differentiable=True, and compile without "
-            "fullgraph=True"
-        )
-    return torch.zeros_like(cotangent)
+def _reaches_variable(call: fx.Node) -> bool:
+    dependents = {call}
+    for node in call.graph.nodes:
+        operands: list[fx.Node] = []
+        fx.node.map_arg(select_arguments(node.target, node.args, node.kwargs), operands.append)
+        if dependents.isdisjoint(operands):
+            continue
+        outputs = _list_floats(node)
+        if any(output.requires_grad for output in outputs):
+            return True
+        if outputs:
+            dependents.add(node)
+    return False
 
 
-@functools.cache
-def define_cut_operator() -> object:
-    """Define the operator that `cut_scalars` puts into the backward graph."""
-    return graphs.define_operator("refuse_cotangent", "(Tensor x) -> Tensor", _refuse_cotangent, torch.empty_like)
+def _list_floats(node: fx.Node) -> list[Tensor]:
+    value: Any = node.meta.get("example_value")
+    values = value if isinstance(value, (list, tuple)) else [value]
+    return [each for each in values if isinstance(each, Tensor) and has_fractions(each)]

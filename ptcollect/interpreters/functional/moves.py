@@ -20,7 +20,7 @@ from ptcollect.foundation.options import Group, Options, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.all_gather import group_leaves
-from ptcollect.interpreters.functional.ranks import active_ranks
+from ptcollect.interpreters.functional.ranks import active_ranks, simulated_axes
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.comm import Comm
@@ -34,7 +34,7 @@ from ptcollect.transforms.compress import compress
 
 @eager
 def axis_index(axis: str | Sequence[str] | None = None, *, group: Group | None = None) -> Tensor:
-    """Return the index of this rank along `axis`, on real ranks and under `vmap`. Nothing is sent.
+    """Return the index of this rank along `axis`, on real ranks, under `vmap` and in `simulate`. Nothing is sent.
 
     Args:
         axis: the name of a mesh dim, or several, whose ranks are numbered row by row; None: all dims.
@@ -52,10 +52,14 @@ def axis_index(axis: str | Sequence[str] | None = None, *, group: Group | None =
     >>> pc.vmap(lambda x: x * pc.axis_index())(torch.ones(3))
     tensor([0., 1., 2.])
     """
-    virtual = active_ranks.get()
-    if virtual is not None and group is not None:
-        raise PipelineError("axis_index under pc.vmap: the ranks are a batch dimension; pass group=None")
-    context = Context(axes_of(Options.read({"group": group}).group) if virtual is None else virtual.locate_rank())
+    simulated = simulated_axes.get()
+    virtual = None if simulated else active_ranks.get()
+    if (simulated or virtual) and group is not None:
+        raise PipelineError("axis_index: the ranks of pc.vmap and of simulate have no process group; pass group=None")
+    if virtual is None:
+        context = Context(simulated or axes_of(Options.read({"group": group}).group))
+    else:
+        context = Context(virtual.locate_rank())
     if axis is not None:
         names = [axis] if isinstance(axis, str) else axis
         context = context.along([context.axis(name, "axis_index") for name in names])

@@ -7,6 +7,7 @@ change, because a compiler applies the writes of a function after its graph, and
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Iterator
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -19,7 +20,7 @@ from ptcollect.foundation.torch_internals.func import in_make_fx
 from ptcollect.foundation.value import Value, is_own_code
 from ptcollect.stages.pipeline import Pipeline
 
-_MODULE_CONTENTS = ("_parameters", "_buffers", "_modules")
+_MODULE_CONTENTS = ("_parameters", "_modules")
 
 
 def explain_stale_capture(pipeline: Pipeline) -> str:
@@ -62,11 +63,15 @@ def _find_reachable(pipeline: Pipeline) -> tuple[dict[int, Any], set[str]]:
 
 def _list_attributes(value: Any) -> list[tuple[str, Any]]:
     """Return the attributes of `value`, each with the name that code must use to read it; "" if it need not."""
-    if isinstance(value, (FunctionType, ModuleType, Tensor)) or (isinstance(value, type) and _is_from_library(value)):
+    is_namespace = isinstance(value, (type, ModuleType))
+    if isinstance(value, (FunctionType, Tensor)) or (is_namespace and _is_from_library(value)):
         return []
     kind = value if isinstance(value, type) else type(value)
     is_stage = issubclass(kind, Value) or is_own_code(kind)  # the engine reads its attributes
-    attributes = getattr(value, "__dict__", {}).items()
+    attributes = [*getattr(value, "__dict__", {}).items()]
+    if isinstance(value, torch.nn.Module):  # a forward pass writes buffers, which few stages read
+        buffers = list(value.named_buffers(recurse=False))
+        attributes += [*buffers, ("buffers", buffers), ("named_buffers", buffers)]
     return [("" if is_stage or name in _MODULE_CONTENTS else name, each) for name, each in attributes]
 
 
@@ -100,4 +105,5 @@ def _list_names(code: CodeType) -> Iterator[str]:
 
 
 def _is_from_library(definition: Any) -> bool:
-    return is_own_code(definition) or str(definition.__module__).partition(".")[0] in ("builtins", torch.__name__)
+    module = definition.__name__ if isinstance(definition, ModuleType) else definition.__module__
+    return str(module).partition(".")[0] in (*sys.stdlib_module_names, torch.__name__, "ptcollect")

@@ -19,6 +19,7 @@ from ptcollect.foundation.options import LossScale, Options, RunOptions
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
+from ptcollect.interpreters.functional.ranks import simulated_axes
 from ptcollect.interpreters.planning.clock import Clock, Label, Wait
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
 from ptcollect.interpreters.planning.link import Link, refuse_rate
@@ -258,6 +259,7 @@ class _Rank:
 
     def step(self) -> None:
         """Run this rank up to its next wait for a request."""
+        token = simulated_axes.set(self.endpoint.axes)
         try:
             with use_tracer(self.tracer):
                 self.handle = next(self.steps)  # type: ignore[assignment]
@@ -265,6 +267,8 @@ class _Rank:
             self.ended, self.result = True, end.value
         except Exception as error:
             self.ended, self.failure = True, error
+        finally:
+            simulated_axes.reset(token)
 
     def waits_for(self) -> str:
         """Describe what this rank is waiting for, for the deadlock error."""

@@ -22,27 +22,26 @@ _stages: Any = WeakIdKeyDictionary()  # by pipeline, which may be unhashable
 
 
 def check_missing_scaler(pipeline: Pipeline, tree: Any, options: Options, caller: Caller) -> None:
-    """Raise if a clipping stage would see gradients of a GradScaler that was not passed as ``loss_scale``.
+    """Raise if a stage that clips or reads `params` would see gradients of a GradScaler that was not passed.
 
-    A custom stage may be linear, so it gets a warning, once per GradScaler.
+    Another custom stage may be linear, so it gets a warning, once per GradScaler.
     """
     if options.loss_scale is not None or caller.stage_options.wire.on_weights:
         return
     if (stages := _stages.get(pipeline)) is None:
         stages = _stages[pipeline] = _describe_affected_stages(pipeline)
-    clipping, custom = stages
-    if not (clipping or custom) or not _find_scalers(clipping):
+    nonlinear, custom = stages
+    if not (nonlinear or custom) or not _find_scalers(nonlinear):
         return
     has_gradients = any(leaf.ndim and leaf.is_floating_point() for leaf in find_leaves(tree))  # scalars are metrics
-    if not has_gradients or all(scaler.get_scale() == 1 for scaler in _find_scalers(clipping)):
+    if not has_gradients or all(scaler.get_scale() == 1 for scaler in _find_scalers(nonlinear)):
         return
     gc.collect()  # the scaler may be left over from an earlier run
-    if not (scalers := _find_scalers(clipping)):
+    if not (scalers := _find_scalers(nonlinear)):
         return
-    if clipping:
+    if nonlinear:
         raise PipelineError(
-            f"a GradScaler is in use but was not passed, so {clipping} would act on scaled gradients, and make them "
-            f"far too small; {_FIX}"
+            f"a GradScaler is in use but was not passed, so {nonlinear} would act on scaled gradients; {_FIX}"
         )
     _reported.update(scalers)
     warn_caller(
@@ -53,15 +52,15 @@ def check_missing_scaler(pipeline: Pipeline, tree: Any, options: Options, caller
 
 
 def _describe_affected_stages(pipeline: Pipeline) -> tuple[str, str]:
-    """Return the repr of the first clipping stage and of the first custom stage, or "" for each that is missing.
+    """Return the repr of the first stage that needs true values and of the first custom stage; "" if there is none.
 
     Custom reducers are ignored, because they are usually linear.
     """
     stages = [stage for stage in pipeline.all_stages() if not stage.sends and pipeline.works_on != "parameters"]
-    clipping = [repr(stage) for stage in stages if stage.is_builtin and stage.name in _CLIPPING]
+    nonlinear = [repr(each) for each in stages if each.takes_params or (each.is_builtin and each.name in _CLIPPING)]
     custom = [repr(stage) for stage in stages if stage.runs_user_code]
-    return next(iter(clipping), ""), next(iter(custom), "")
+    return next(iter(nonlinear), ""), next(iter(custom), "")
 
 
-def _find_scalers(clipping: str) -> list[Any]:
-    return [scaler for scaler in find_active_scalers() if clipping or scaler not in _reported]
+def _find_scalers(nonlinear: str) -> list[Any]:
+    return [scaler for scaler in find_active_scalers() if nonlinear or scaler not in _reported]

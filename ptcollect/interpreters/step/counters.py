@@ -1,7 +1,7 @@
 """The mean of an integer tensor, which is a float as in JAX.
 
 Such a leaf, a *counter*, is averaged in float64. As any integer, it is sent exactly, enters no state and no norm, and
-passes by the transforms that approximate gradients.
+passes by the transforms that approximate gradients. Custom stages still see it as an integer.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
 from ptcollect.reducers.all_gather import all_gather_avg
 from ptcollect.reducers.capped_avg import capped_avg
 from ptcollect.reducers.factory import Reducer
@@ -38,22 +39,24 @@ def find_counters(pipeline: Pipeline, leaves: Mapping[str, Tensor]) -> dict[str,
 
 
 def _is_averaged(pipeline: Pipeline, path: str) -> bool:
-    return any(each.result in ("mean", "unweighted") and not each.selects for each in find_reducers(pipeline, path))
+    reducers = [each for each in find_reducers(pipeline, path) if not each.selects and each.result != "sum"]
+    return any(each.result != "other" or not each.runs_user_code for each in reducers)
 
 
 def _choose_dtype(leaf: Tensor) -> torch.dtype:
     return torch.float64 if leaf.dtype == torch.int64 and not leaf.is_mps else torch.float32
 
 
-def widen_counters(leaves: Leaves, counters: Iterable[str]) -> Leaves:
-    """Return `leaves` with the `counters` in the dtype in which they are averaged. MPS has no float64."""
-    return leaves | {
-        path: leaves[path].to(torch.float32 if leaves[path].is_mps else torch.float64) for path in counters
-    }
+def average_counters(pipeline: Pipeline, counters: frozenset[str], step: int, weight: float | None) -> Pipeline:
+    """Return `pipeline`, with the same state, in a form that returns the leaves `counters` as exact floats."""
+    has_custom_stage = any(stage.runs_user_code and not stage.sends for stage in pipeline.all_stages())
+    if has_custom_stage and weight is None:  # an integer cannot be weighted
+        return _BesideIntegers(pipeline, _keep_means(pipeline, step), counters)
+    return Chain((_Widen(counters), _route_counters(pipeline, counters, step, has_codec=False)))
 
 
-def route_counters(pipeline: Pipeline, counters: frozenset[str], step: int, *, has_codec: bool = False) -> Pipeline:
-    """Return `pipeline`, with the same state, in a form that treats the floating-point leaves `counters` exactly."""
+def _route_counters(pipeline: Pipeline, counters: frozenset[str], step: int, *, has_codec: bool) -> Pipeline:
+    """Return `pipeline` with a route for the floating-point leaves `counters` that keeps them exact."""
     stage = pipeline.wrapper or pipeline
     if stage is pipeline and stage.sends and not (has_codec or _gives_integers_a_plain_mean(pipeline)):
         return pipeline
@@ -61,17 +64,16 @@ def route_counters(pipeline: Pipeline, counters: frozenset[str], step: int, *, h
         exact = _keep_means(pipeline, step)
         exact = _Uncompressed()(exact) if exact.communicates else exact
         return _CountersApart((("counters", exact), ("*", pipeline)), counters)
-    has_codec = has_codec or bool(stage.loses) or stage.runs_user_code  # a custom transform may set one
-    routed = [route_counters(child, counters, step, has_codec=has_codec) for child in pipeline.children()]
+    has_codec = has_codec or bool(stage.loses)
+    routed = [_route_counters(child, counters, step, has_codec=has_codec) for child in pipeline.children()]
     return pipeline.with_children(routed) if routed else pipeline
 
 
 def _passes_integers(pipeline: Pipeline) -> bool:
     """Return whether the outermost stage of `pipeline` is for floating-point leaves alone."""
-    transform = pipeline.wrapper
-    if transform is None:
+    if pipeline.wrapper is None:
         return isinstance(pipeline, ClipByGlobalNorm)
-    return transform.stateful or (transform.is_builtin and not isinstance(transform, Setting))
+    return not isinstance(pipeline.wrapper, Setting)
 
 
 def _gives_integers_a_plain_mean(pipeline: Pipeline) -> bool:
@@ -90,6 +92,43 @@ def _keep_means(pipeline: Pipeline, step: int) -> Pipeline:
     if children:
         return pipeline.with_children(children)
     return pipeline if pipeline.sends or pipeline.elementwise else Chain(())
+
+
+def _widen_leaves(tree: Leaves, counters: frozenset[str]) -> Leaves:
+    """Return the leaves `counters` in the dtype in which they are averaged. MPS has no float64."""
+    return {path: x.to(torch.float32 if x.is_mps else torch.float64) for path, x in tree.items() if path in counters}
+
+
+@dataclass(frozen=True, repr=False)
+class _Widen(Pipeline):
+    leafwise = True
+
+    counters: frozenset[str]
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        return tree | _widen_leaves(tree, self.counters), state
+
+
+@dataclass(frozen=True, repr=False)
+class _BesideIntegers(Pipeline):
+    """Runs `inner` on integers, and replaces each mean that its custom stages have left alone with that of `exact`."""
+
+    inner: Pipeline
+    exact: Pipeline
+    counters: frozenset[str]
+
+    def children(self) -> tuple[Pipeline, ...]:
+        return self.exact, self.inner
+
+    def with_children(self, children: Sequence[Pipeline]) -> Pipeline:
+        return _BesideIntegers(children[1], children[0], self.counters)
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        means, _ = await self.exact.apply(_widen_leaves(tree, self.counters), (), context)
+        results, state = await self.inner.apply(tree, state, context)
+        for path, rounded in _widen_leaves(results, self.counters).items():
+            means[path] = torch.where((means[path] - rounded).abs() < 1, means[path], rounded)
+        return results | means, state
 
 
 @dataclass(frozen=True, repr=False)

@@ -11,10 +11,12 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, TypeVar
 
+from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.operands import select_operands
 from ptcollect.foundation.leaves.traced import split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.context import Context
@@ -75,7 +77,7 @@ class _ShardWatch(TorchFunctionMode):
     ) -> Any:
         if not _is_called_by_user():
             return function(*args, **kwargs or {})
-        tensors, name = split_tensors((args, kwargs))[0], getattr(function, "__name__", "")
+        tensors, name = _list_sources(function, args, kwargs or {}), getattr(function, "__name__", "")
         origins = [self._origins.setdefault(x, object()) for x in tensors]
         path = self._paths.get(tuple(sorted(tensors[0].shape))) if _mixes_rows(name, origins) else None
         if path is not None:
@@ -90,6 +92,10 @@ class _ShardWatch(TorchFunctionMode):
             for x in split_tensors(result)[0]:
                 self._origins[x] = next(iter(variables), _CONSTANT)
         return result
+
+
+def _list_sources(function: Callable[..., Any], args: Sequence[Any], kwargs: Any) -> list[Tensor]:
+    return list(args[:1]) if function is Tensor.detach else select_operands(function, args, kwargs)
 
 
 def _mixes_rows(name: str, origins: Sequence[object]) -> bool:

@@ -34,6 +34,12 @@ def through_buffer(x):
     return buffer.sum()
 
 
+def through_view(x):
+    totals = torch.zeros(2, dtype=x.dtype)
+    totals[:1] += MEAN(x)
+    return totals.sum()
+
+
 class Double(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
@@ -50,7 +56,12 @@ ROUTES = {
     "twice": lambda x: MEAN(MEAN(x)),
     "buffer": through_buffer,
     "in place": lambda x: torch.zeros((), dtype=x.dtype).add_(MEAN(x)),
+    "view": through_view,
+    "out": lambda x: torch.add(MEAN(x), 1, out=torch.zeros((), dtype=x.dtype)),
+    "function": lambda x: Double.apply(MEAN(x)),
     "gather": lambda x: pc.all_gather(x).mean(),
+    "concatenate": lambda x: pc.all_gather(MEAN(x).reshape(1), tiled=True).mean(),
+    "mean as weight": lambda x: MEAN(x.detach(), weight=MEAN(x)),
     "simulate": lambda x: pc.simulate(MEAN, [x, x]).trees[0],
     "weight": lambda x: MEAN(x.detach(), weight=x),
     "clip": lambda x: pc.clip_by_global_norm(0.1)([x, x.detach()])[1],
@@ -133,7 +144,17 @@ def test_logged_losses_keep_no_graph():
     del activation
     gc.collect()
     assert saved() is None
-    assert not any(node and node.next_functions for node, _ in running.grad_fn.next_functions)
+    assert not running.requires_grad
+
+
+def test_a_mean_can_be_updated_in_place_and_become_a_variable():
+    weight = make_weight()
+    means = MEAN(weight * 2)
+    first, _ = means.unbind()
+    first += 1
+    assert torch.vmap(lambda row: row * means)(DATA).tolist() == [[2, -0.8], [6, -2]]
+    means.requires_grad_().square().sum().backward()
+    assert means.grad.tolist() == [4, -0.8]
 
 
 def test_a_state_that_copies_computed_weights_raises_in_backward():
@@ -152,9 +173,12 @@ def test_simulate_raises_under_a_derivative():
 def test_a_tensor_that_is_captured_late_is_found():
     rate = torch.tensor(2.0)
     sync = pc.stateless(lambda g: g * rate)
-    assert not any(sync(torch.ones(2)).requires_grad for _ in range(5))
+    for _ in range(5):
+        (sync(torch.ones(2)) * make_weight()).sum().backward()
     rate.requires_grad_()
-    assert [sync(torch.ones(2)).requires_grad for _ in range(6)][-4:] == [True] * 4
+    for result in [sync(torch.ones(2)) for _ in range(6)][-4:]:
+        with pytest.raises(pc.PipelineError, match="differentiable=True"):
+            result.sum().backward()
 
 
 @pytest.mark.parametrize("differentiate", [grad, torch.func.jacfwd])
@@ -211,6 +235,18 @@ def test_compiled_code_logs_a_loss_and_refuses_a_mean_in_it(fullgraph):
     assert weight.grad.tolist() == [4, 7]
     with pytest.raises(pc.PipelineError, match="differentiable=True"):
         compile_function(lambda w: normalize(DATA * w, MEAN), fullgraph=fullgraph)(weight).backward()
+
+
+def test_one_graph_keeps_a_running_total_of_the_loss():
+    def step(weight, total):
+        loss = (DATA * weight).sum()
+        return loss, total + MEAN(loss)
+
+    compiled, weight, total = compile_function(step, fullgraph=True), make_weight(), torch.zeros((), dtype=DATA.dtype)
+    for _ in range(3):
+        loss, total = compiled(weight, total)
+        loss.backward()
+    assert total.numpy() == pytest.approx(1.8)
 
 
 def test_one_graph_refuses_a_captured_variable():

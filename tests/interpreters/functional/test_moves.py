@@ -166,3 +166,8 @@ def test_ranks_with_different_pairs_or_dims_raise(rank, n):
 def test_bad_arguments_raise(call, error, message):
     with pytest.raises(error, match=message):
         pc.vmap(call)(torch.ones(2, 4, 3))
+
+
+def test_a_simulated_stage_knows_its_index():
+    add_index = pc.stateless(lambda x: x + pc.axis_index("node"))
+    assert pc.simulate(add_index, [torch.tensor(0.0)] * 4, axes={"node": 2, "local": 2}).trees == [0, 0, 1, 1]

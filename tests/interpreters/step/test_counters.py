@@ -18,7 +18,7 @@ async def pass_on(tree, reduce):
 
 @pc.transform(init=torch.zeros_like, consensus=True, leafwise=True)
 async def add_previous(tree, reduce, state):
-    return await reduce({path: g + state[path] for path, g in tree.items()}), tree
+    return await reduce({path: g + state[path] if g.is_floating_point() else g for path, g in tree.items()}), tree
 
 
 PIPELINES = [
@@ -66,6 +66,8 @@ def test_real_ranks_get_floats_and_adapters_write_integers(rank, n):
     check_counters(MEAN(make_tree(rank)), n)
     check_counters(pc.parse("sqrt8").start(make_tree(rank)).wait()[0], n)
     assert MEAN(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
+    assert pc.chain(pass_on(), MEAN)(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
+    assert pc.chain(pass_on(), MEAN)({"n": torch.tensor(rank**2)}, loss_scale=4.0)["n"] == pytest.approx(5 / 3)
     assert pc.chain(MEAN, pc.scale(0.5))(torch.tensor(rank)) == 0.5
     buffer = torch.tensor(rank * rank)
     pc.sync_params(MEAN, {"count": buffer})
@@ -78,6 +80,11 @@ def test_one_graph_returns_floats(rank, n):
     torch.compiler.reset()
     mean = torch.compile(lambda tree: {k: x * 1 for k, x in MEAN(tree).items()}, fullgraph=True, backend="aot_eager")
     check_counters(mean(make_tree(rank)), n)
+
+
+def test_a_custom_stage_changes_a_counter_as_an_integer():
+    shifted = pc.chain(pc.stateless(lambda x: x << 2), MEAN)
+    assert pc.simulate(shifted, [torch.tensor(1), torch.tensor(2)]).trees[0].item() == 6
 
 
 def test_sums_extremes_copies_and_weights_stay_integers():
