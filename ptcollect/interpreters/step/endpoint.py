@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from ptcollect.interpreters.step.known_leaves import KnownTrees
 from ptcollect.interpreters.step.launch_order import LaunchOrders
 from ptcollect.stages.comm.call_facts import Links
 from ptcollect.stages.comm.context import Axis
@@ -36,6 +37,7 @@ class Endpoint(Links):
     round_trip: float = 0.0
     """The longest round-trip time on any rank, once the ranks have agreed on it. It determines the window."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
+    known_trees: KnownTrees = field(default_factory=KnownTrees)
 
     def assume_round_trip(self, seconds: float) -> None:
         """Set the round-trip time along every axis to `seconds`, for a simulated rank."""

@@ -1,4 +1,4 @@
-"""Handles a failed consistency check: finds missing leaves to fill with zeros, or reports the mismatch."""
+"""Handles a failed consistency check: reports the mismatch, unless zeros for missing leaves resolve it."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ _LABELS = {
 }
 
 
-MissingLeaves = dict[str, tuple[list[int], str]]
-"""Path -> the shape and the dtype of a leaf that this rank must fill with zeros."""
 _LeafKind = tuple[list[int] | None, str]
 """The shape and the dtype of a leaf on one rank. The shape is None if the leaf is."""
 
@@ -63,6 +61,8 @@ class Description:
     """See `Caller.edited`."""
     strides: dict[str, Sequence[int]] = field(default_factory=dict)
     """The strides of the leaves that are not contiguous."""
+    memory: str = ""
+    """The digest of this rank's `KnownTree`, if it has one."""
 
 
 def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:
@@ -74,14 +74,11 @@ def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[s
     return path, list(leaf.shape), str(leaf.dtype).replace("torch.", "sparse " if leaf.is_sparse else "")
 
 
-def settle(described: Sequence[Description], mine: Description, name: str) -> MissingLeaves:
-    """Compare all ranks' descriptions of a call, and return the leaves that this rank must fill with zeros.
+def settle(described: Sequence[Description], mine: Description, name: str) -> None:
+    """Compare all ranks' descriptions of a call.
 
     A mismatch that zeros cannot resolve raises on every rank. `name` is the pipeline's name, which selects the advice
     in the error message.
-
-    Returns:
-        Path -> (shape, dtype) of leaves that this rank lacks, some other rank has, and ``missing="zeros"`` fills.
     """
     for each in described:
         if each.failure is not None:
@@ -117,11 +114,11 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> Mi
                 f"ranks have different positions (local ranks) in their nodes: {first.rank} has {first.position}, "
                 f"{odd.rank} has {odd.position}; a pipeline between nodes must connect ranks with the same position"
             )
-    missing_by_line = {line: _find_missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
+    for ranks in lines.values():
+        _compare_trees(ranks, mine, name)
     for ranks in lines.values():
         _compare_devices(ranks)
         _compare_edits(ranks)
-    return missing_by_line[tuple(mine.line)]
 
 
 def _compare_edits(described: Sequence[Description]) -> None:
@@ -136,10 +133,9 @@ def _compare_edits(described: Sequence[Description]) -> None:
             )
 
 
-def _find_missing_leaves(described: Sequence[Description], own: Description, name: str) -> MissingLeaves:
-    """Compare the trees of ranks that average with each other, and return the leaves that the rank `own` lacks."""
+def _compare_trees(described: Sequence[Description], own: Description, name: str) -> None:
+    """Compare the trees of ranks that average with each other."""
     tables = {each.rank: {path: (shape, dtype) for path, shape, dtype in each.leaves} for each in described}
-    missing: MissingLeaves = {}
     for path in sorted_paths({path for table in tables.values() for path in table}):
         kinds = {rank: table.get(path) for rank, table in tables.items()}
         _check_structure(path, kinds, name)
@@ -151,9 +147,6 @@ def _find_missing_leaves(described: Sequence[Description], own: Description, nam
         if lacking := [rank for rank in kinds if rank not in present]:
             found = f"on {lacking[0]} and {_show(kind, name)} on {holder}"
             _check_zeros_allowed(path, found, kind, name, own.facts["missing options"])
-        if own.rank not in present:
-            missing[path] = kind
-    return missing
 
 
 def _check_structure(path: str, kinds: Mapping[str, _LeafKind | None], name: str) -> None:
