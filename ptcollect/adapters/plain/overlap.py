@@ -39,9 +39,9 @@ def overlap(
     on all ranks is left unchanged.
 
     The result is always that of the gradients as they are at ``wait()``. Sending starts early on the assumption that a
-    step repeats the previous one: the same parameters, as many backward passes, and no change to the gradients before
-    ``wait()``. A step that differs is sent a second time, so `sync_grads` is faster if most steps differ. On a GPU, an
-    edit through ``.data`` is not noticed.
+    step repeats the previous one: as many backward passes, and no change to the gradients before ``wait()``. A step
+    that differs is sent a second time, so `sync_grads` is faster if most steps differ. The used parameters may change
+    freely. On a GPU, an edit through ``.data`` is not noticed.
 
     Args:
         pipeline: a gradient pipeline or its text. It starts only after backward if it first needs the whole tree,

@@ -17,6 +17,16 @@ from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
 """Reasons to discard a speculative result: a leaf changed after its delivery, or another call interrupted the pass."""
+UNEXPECTED = "unexpected"
+"""A doubt that only the call itself sees: one of `Prediction.absent` has been delivered."""
+
+
+class Prediction(NamedTuple):
+    """What one rank expects of a backward pass that has just begun."""
+
+    used: frozenset[str]
+    absent: frozenset[str] = frozenset()
+    """Leaves that backward is expected not to deliver at all, so that their buckets need not wait for its end."""
 
 
 class Usage(NamedTuple):
@@ -52,7 +62,7 @@ async def exchange_usage(
     synchronization.
     """
     own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
-    extra = () if doubts is None else DOUBTS
+    extra = () if doubts is None else (*DOUBTS, UNEXPECTED)
     flags: set[str] = set()
     for axes, shared in group_paths_by_axes(sent, paths, context.axes).items():
         names = [layout + path for layout in "ds" for path in shared]
