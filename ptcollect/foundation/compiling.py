@@ -21,6 +21,7 @@ _REASON = (
     "chain, init, start, pc.vmap, simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
 _DISABLE_OPTIONS = {"reason": _REASON} if "reason" in inspect.signature(torch.compiler.disable).parameters else {}
+_get_frame_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", object)  # unknown in torch 2.6
 
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:
@@ -72,7 +73,8 @@ def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable
         if is_compiling:  # the compiler cannot resume after a graph break within `try`
             return disabled[0](*args, **kwargs)
         try:
-            return (disabled[0] if disabled else function)(*args, **kwargs)
+            # Without a callback, no frame can be compiled, and the wrapper would only cost time for each gradient.
+            return (disabled[0] if disabled and _get_frame_callback() is not None else function)(*args, **kwargs)
         except Exception as error:
             drop_internal_frames(error)
             raise
