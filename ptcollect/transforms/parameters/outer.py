@@ -20,7 +20,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.fit import fill_missing_entries
 from ptcollect.foundation.state.layout import State, nest_entries
 from ptcollect.foundation.value import Value, below_one, positive
-from ptcollect.kernels.outer_step import try_outer_step
+from ptcollect.kernels.outer_step import can_run_outer_steps, run_outer_step, try_outer_step
 from ptcollect.transforms.parameters.pooled import make_zeros
 
 
@@ -181,7 +181,12 @@ def _step_leafwise(
 ) -> tuple[Leaves, State, Leaves]:
     """Step one leaf at a time, so that temporaries have the size of a leaf and not of the model."""
     stepped, after, copies = {}, {key: dict(entries) for key, entries in state.items()}, {}
-    step = functools.partial(try_outer_step, lr=outer.lr, decay=outer.momentum, nesterov=isinstance(outer, Nesterov))
+    kernel = (
+        run_outer_step
+        if _fit_kernel(gradients, params, state["momentum"] if outer.momentum else None)
+        else try_outer_step
+    )
+    step = functools.partial(kernel, lr=outer.lr, decay=outer.momentum, nesterov=isinstance(outer, Nesterov))
     for path in list(gradients):
         momentum = state["momentum"][path] if outer.momentum else None
         if fused := step(gradients[path], params[path], momentum, donated=path in donated):
@@ -195,6 +200,12 @@ def _step_leafwise(
         if outer.momentum:
             after["momentum"][path] = momentum
     return stepped, after, copies
+
+
+def _fit_kernel(gradients: Leaves, params: Leaves, momenta: Leaves | None) -> bool:
+    """Return whether the kernel takes all leaves. For a small leaf, a check of its own costs more than the step."""
+    given_momenta = [momenta[path] for path in gradients] if momenta else []
+    return can_run_outer_steps(list(gradients.values()), [params[path] for path in gradients], given_momenta)
 
 
 def _get_init_and_update(outer: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:

@@ -27,8 +27,8 @@ def make_zeros(like: Tensor) -> Tensor:
 
 
 def _can_pool(x: Tensor) -> bool:
-    is_plain = x.is_cpu and not is_tracing() and are_addressable([x])
-    return is_plain and x.nbytes >= MIN_BYTES and not may_have_derivative(x)
+    is_large = x.is_cpu and x.numel() * x.itemsize >= MIN_BYTES
+    return is_large and not is_tracing() and are_addressable([x]) and not may_have_derivative(x)
 
 
 def _allocate_like(x: Tensor, dtype: torch.dtype) -> Tensor:
