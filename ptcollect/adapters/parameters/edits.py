@@ -207,13 +207,16 @@ def _pick_elements(params: Iterable[Tensor]) -> Tensor:
     tensors = list(map(local, params))
     device, parts = tensors[0].device, []
     padding = torch.zeros(_ELEMENTS, dtype=torch.float32, device=device)
+    paddings: dict[int, Tensor] = {}
     for tensor in tensors:
         stride = (size := tensor.numel()) // _ELEMENTS | 1  # odd, to reach all columns of a matrix
         count = min(size // stride, _ELEMENTS)
         part = tensor.as_strided((count,), (stride,))
         parts.append(part if part.device == device else part.to(device, non_blocking=device.type != "cpu"))
         if count < _ELEMENTS:
-            parts.append(padding[count:])
+            if count not in paddings:  # a model has few sizes
+                paddings[count] = padding[count:]
+            parts.append(paddings[count])
     return torch.cat(parts).float().view(-1, _ELEMENTS)
 
 

@@ -18,6 +18,7 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.models import collect_parameter_ids
 from ptcollect.interpreters.runtime.control import gather_counts
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.control import Control
@@ -77,6 +78,8 @@ class TrackedWeights(Handle):
     def select_unaligned(self) -> Leaves:
         """Return the frozen parameters that were added and not aligned, also those that are not tracked yet."""
         known = set(map(id, self.params.values())) - self._unaligned
+        if collect_parameter_ids(self._arguments.model) <= known:  # several times faster than naming them
+            return {}
         params = parameters_of(self._arguments.model)
         return {name: param for name, param in params.items() if id(param) not in known and not param.requires_grad}
 
