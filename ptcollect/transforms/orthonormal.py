@@ -11,6 +11,7 @@ transformations of matrix multiplication.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Hashable
 
 import torch
@@ -21,6 +22,7 @@ from ptcollect.codecs.codec import Key, random_fractions
 from ptcollect.foundation.leaves.events import record_use
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.profiling import trace_work
+from ptcollect.foundation.torch_internals import flatten_tensors
 
 
 def group_paths(tree: Leaves, key: Callable[[Tensor], Hashable] = lambda _: None) -> list[list[str]]:
@@ -31,12 +33,20 @@ def group_paths(tree: Leaves, key: Callable[[Tensor], Hashable] = lambda _: None
     return list(groups.values())
 
 
+def _group_by_width(matrices: Leaves) -> list[list[list[str]]]:
+    """Group paths by dtype, device and number of columns, and within each group by shape."""
+    same_shapes = {paths[0]: paths for paths in group_paths(matrices, Tensor.size)}
+    same_widths = group_paths({first: matrices[first] for first in same_shapes}, lambda matrix: matrix.shape[-1])
+    return [[same_shapes[first] for first in firsts] for firsts in same_widths]
+
+
 def orthonormal(matrices: Leaves) -> Leaves:
     """Orthonormalize the columns of each tall matrix, in its dtype; dependent columns are replaced by random ones."""
     bases: Leaves = {}
-    for same_width in group_paths(matrices, lambda matrix: matrix.shape[-1]):
-        groups = group_paths({path: matrices[path] for path in same_width}, Tensor.size)
-        batches = [torch.stack([matrices[path].mT for path in paths]).double().flatten(0, -3) for paths in groups]
+    for groups in _group_by_width(matrices):
+        batches = [
+            torch.stack([matrices[path] for path in paths]).mT.contiguous().double().flatten(0, -3) for paths in groups
+        ]
         for paths, rows in zip(groups, _orthonormalize(batches), strict=True):
             like = matrices[paths[0]]
             bases |= zip(paths, rows.mT.to(like.dtype).contiguous().view(-1, *like.shape).unbind(), strict=True)
@@ -173,12 +183,17 @@ def unit_columns(matrix: Tensor) -> Tensor:
 def round_factors(factors: Leaves) -> Leaves:
     """Round thin float32 matrices so that float64 holds their outer products exactly."""
     rounded = dict(factors)
-    for paths in group_paths(factors, lambda factor: factor.shape[-1]):
-        rows = [factors[path].flatten(0, -2) for path in paths]
-        if rows[0].dtype != torch.float64 and not rows[0].is_meta:
-            x = torch.cat(rows).double()
-            pieces = torch.split(_cut(x, _power(x), (_EXACT - _log2(x.shape[1])) // 2), list(map(len, rows)))
-            rounded |= {path: piece.view(factors[path].shape) for path, piece in zip(paths, pieces, strict=True)}
+    for groups in _group_by_width(factors):
+        like = factors[groups[0][0]]
+        if like.dtype == torch.float64 or like.is_meta:
+            continue
+        paths = [path for same_shape in groups for path in same_shape]
+        x = flatten_tensors([factors[path] for path in paths]).reshape(-1, like.shape[-1]).double()
+        x = _cut(x, _power(x), (_EXACT - _log2(x.shape[1])) // 2)
+        shapes = [(len(same_shape), *factors[same_shape[0]].shape) for same_shape in groups]
+        stacks = x.view(-1).split_with_sizes(list(map(math.prod, shapes)))
+        for same_shape, shape, stack in zip(groups, shapes, stacks, strict=True):
+            rounded |= zip(same_shape, stack.view(shape).unbind(), strict=True)
     return rounded
 
 
@@ -190,7 +205,7 @@ def write_outer(p: Tensor, q: Tensor, out: Tensor) -> None:
         torch.mul(p[..., :1], q.mT[..., :1, :], out=out)
         for i in range(1, p.shape[-1]):
             out += p[..., i : i + 1] * q.mT[..., i : i + 1, :]
-    elif not out.is_cpu:
+    elif not out.is_cpu or out.numel() <= _BLOCK:
         out.copy_(p @ q.mT)
     elif out.dim() == 3:
         for operands in zip(p, q, out, strict=True):

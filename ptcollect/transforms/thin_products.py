@@ -19,7 +19,8 @@ def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Lea
     """Return ``M @ B`` or ``M.mT @ B`` for orthonormal bases B. For finite M, overflow is clamped to a finite value."""
 
     def multiply(paths: list[str], factor: float) -> tuple[Tensor, list[Tensor]]:
-        products = [_multiply(matrices[path], bases[path], factor, transposed=transposed) for path in paths]
+        rows = _transpose_bases({path: bases[path] for path in paths}, factor)
+        products = [_multiply(matrices[path], rows[path], transposed=transposed) for path in paths]
         return flatten_tensors(products), products
 
     out: Leaves = {}
@@ -36,9 +37,18 @@ def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Lea
     return {path: out[path] for path in matrices}
 
 
-def _multiply(matrix: Tensor, basis: Tensor, factor: float, *, transposed: bool) -> Tensor:
+def _transpose_bases(bases: Leaves, factor: float) -> Leaves:
+    """Return ``factor * B.mT`` for each basis B, contiguous and aligned, in one operation for each shape."""
+    rows: Leaves = {}
+    for paths in group_paths(bases, Tensor.size):
+        stack = torch.stack([bases[path] for path in paths]).mT
+        scaled = torch.mul(stack, factor, out=stack.new_empty(stack.shape))
+        rows |= zip(paths, map(_align, scaled.unbind()), strict=True)
+    return rows
+
+
+def _multiply(matrix: Tensor, rows: Tensor, *, transposed: bool) -> Tensor:
     # MKL is 4 to 12 times faster with the basis stored by columns, and on the left of a transposed product.
-    rows = torch.mul(basis.mT, factor, out=basis.new_empty(basis.mT.shape))
     left, right = (rows, _align(matrix)) if transposed else (_align(matrix), rows.mT)
     product = torch.matmul(left, right, out=left.new_empty(*left.shape[:-1], right.shape[-1]))  # `out` avoids autocast
     return product.mT if transposed else product
@@ -47,7 +57,8 @@ def _multiply(matrix: Tensor, basis: Tensor, factor: float, *, transposed: bool)
 def subtract_outer(matrix: Tensor, p: Tensor, q: Tensor, out: Tensor) -> None:
     """Write ``matrix - p @ q.mT`` to `out`. Its last bits may differ between machines."""
     add_product = torch.addmm if matrix.dim() == 2 else torch.baddbmm
-    add_product(matrix, _align(p), _align(q).mT, alpha=-1, out=out.view(matrix.shape))
+    place = out if out.shape == matrix.shape else out.view(matrix.shape)
+    add_product(matrix, _align(p), _align(q).mT, alpha=-1, out=place)
 
 
 def _align(x: Tensor) -> Tensor:
