@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import operator
 from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -22,7 +23,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.step.mismatches import Description, choose_devices, find_holders
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import any_of, any_rank
+from ptcollect.stages.comm.control import allreduce_record, any_rank, bitwise_or, pack_bits, unpack_bits
 
 _PRESENCE = 8  # bytes, which is what a record of the consistency check has left
 _MAX_TREES = 16
@@ -76,6 +77,8 @@ class KnownTree:
     def __init__(self, paths: tuple[str, ...], blanks: Mapping[str, Blank]) -> None:
         self.paths, self.blanks = paths, blanks
         self._kinds = {path: blank.kind for path, blank in blanks.items()}
+        self._strides = {path: blank.strides for path, blank in blanks.items() if blank.strides is not None}
+        self._has_sparse = any(is_sparse for _, _, is_sparse, _ in self._kinds.values())
         shared = [(path, blanks[path].kind[:3], blanks[path].strides) for path in paths if path in blanks]
         self.digest = fingerprint(repr(shared)).hex()
         """It leaves out the devices, which may differ between ranks."""
@@ -91,15 +94,14 @@ class KnownTree:
         """Return a hash of which leaves this rank has."""
         return hashlib.blake2b(bytes(map(leaves.__contains__, self.paths)), digest_size=_PRESENCE).digest()
 
-    def list_flags(self, leaves: Leaves) -> tuple[list[str], set[str]]:
-        """Return the names of two flags for each leaf, and those that this rank sets.
-
-        The first says that a rank has the leaf, and the second that it has the remembered strides too.
-        """
-        paths = list(filter(self.blanks.__contains__, self.paths))
-        present = list(filter(leaves.__contains__, paths))
-        usual = ["u" + path for path in present if read_strides(leaves[path]) == self.blanks[path].strides]
-        return [flag + path for flag in "pu" for path in paths], {"p" + path for path in present}.union(usual)
+    def pack_flags(self, leaves: Leaves) -> bytes:
+        """Return two bits for each path: whether this rank has the leaf, and has it with the remembered strides."""
+        is_present = list(map(leaves.__contains__, self.paths))
+        present = list(map(leaves.__getitem__, compress(self.paths, is_present)))
+        is_usual = is_present
+        if self._strides or self._has_sparse or not all(map(Tensor.is_contiguous, present)):
+            is_usual = [path in leaves and read_strides(leaves[path]) == self._strides.get(path) for path in self.paths]
+        return pack_bits(is_present) + pack_bits(is_usual)
 
 
 class KnownTrees(dict[tuple[str, tuple[str, ...]], KnownTree]):
@@ -121,11 +123,12 @@ async def find_present(
     All ranks of `context` get None if some leaf has the remembered strides on no rank that has it. `known` is None
     where the ranks along `axes` have the same leaves, which in a mesh need not hold for the others.
     """
-    present, usual = set[str](), set[str]()
+    present, is_stale = set[str](), False
     if known is not None:
-        flags = await any_of(*known.list_flags(leaves), context.along(filter(axes.__contains__, context.axes)))
-        present, usual = ({flag[1:] for flag in flags if flag[0] == letter} for letter in "pu")
-    is_stale = present != usual
+        line = context.along(filter(axes.__contains__, context.axes))
+        flags = await allreduce_record(known.pack_flags(leaves), bitwise_or, line, "flags")
+        is_present, is_usual = flags[: len(flags) // 2], flags[len(flags) // 2 :]
+        present, is_stale = set(compress(known.paths, unpack_bits(is_present))), is_present != is_usual
     if len(context.axes) > 1:
         is_stale = await any_rank(is_stale, context)
     return None if is_stale else present

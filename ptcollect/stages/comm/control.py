@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import torch
 
@@ -12,6 +12,9 @@ from ptcollect.codecs.cast import Cast
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.requests import About, Packet
+
+_SWAP_DIGITS = bytes.maketrans(b"\x00\x0101", b"01\x00\x01")
+_BYTES, _CPU = Cast(torch.uint8), torch.device("cpu")
 
 
 async def any_rank(flag: bool, context: Context) -> bool:
@@ -21,17 +24,25 @@ async def any_rank(flag: bool, context: Context) -> bool:
 
 async def any_of(names: Sequence[str], mine: Collection[str], context: Context) -> frozenset[str]:
     """Return the `names` that any rank lists in `mine`; all ranks get the same answer."""
+    union = await allreduce_record(pack_bits(map(mine.__contains__, names)), bitwise_or, context, "flags")
+    return frozenset(itertools.compress(names, unpack_bits(union)))
 
-    def bitwise_or(a: bytes, b: bytes) -> bytes:
-        return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
 
-    # Binary digits, because shifting a long integer for each name would take quadratic time.
-    flags = int("".join(["1" if name in mine else "0" for name in reversed(names)]) or "0", 2)
-    size = 8 * (1 + len(names) // 64)
-    union = int.from_bytes(
-        await allreduce_record(flags.to_bytes(size, "little"), bitwise_or, context, "flags"), "little"
-    )
-    return frozenset([name for name, digit in zip(names, reversed(f"{union:b}"), strict=False) if digit == "1"])
+def pack_bits(flags: Iterable[bool]) -> bytes:
+    """Return `flags` as bits, in a multiple of 8 bytes."""
+    # Binary digits, because shifting a long integer for each flag would take quadratic time.
+    digits = bytes(flags).translate(_SWAP_DIGITS)
+    return int(b"0" + digits[::-1], 2).to_bytes(8 * (1 + len(digits) // 64), "little")
+
+
+def unpack_bits(bits: bytes) -> bytes:
+    """Return a byte of 0 or 1 for each flag of `pack_bits`, up to the last that is set."""
+    return f"{int.from_bytes(bits, 'little'):b}".encode()[::-1].translate(_SWAP_DIGITS)
+
+
+def bitwise_or(first: bytes, second: bytes) -> bytes:
+    """Combine two results of `pack_bits`."""
+    return (int.from_bytes(first, "little") | int.from_bytes(second, "little")).to_bytes(len(first), "little")
 
 
 async def are_equal(record: bytes, context: Context, stage: str) -> bool:
@@ -73,7 +84,7 @@ def make_control_comm(context: Context, axis: str | None, stage: str) -> Comm:
     axis = context.axis(axis, stage)
     rank, size = context.axes[axis]
     about = About(axis, stage, subgroup=context.subgroups.get(axis, ()))
-    return Comm(about, rank, size, Cast(torch.uint8), torch.uint8, control=True)
+    return Comm(about, rank, size, _BYTES, torch.uint8, _CPU, control=True)
 
 
 async def gather_records(mine: bytes, comm: Comm, lengths: Sequence[int] | None = None) -> list[bytes]:
