@@ -15,7 +15,7 @@ def conform_to_input(stage: str, before: Leaves, after: Leaves) -> Leaves:
     Raises:
         PipelineError: `stage` has changed the set of leaves, a shape or a dtype.
     """
-    for path in (*before, *after):
+    for path in {**before, **after}:
         old, new = before.get(path), after.get(path)
         if old is None or new is None or old.shape != new.shape or old.dtype != new.dtype:
             raise PipelineError(
