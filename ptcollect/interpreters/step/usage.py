@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import compress
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -12,7 +14,7 @@ from ptcollect.foundation.leaves.gradients import gradient_template
 from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import any_of
+from ptcollect.stages.comm.control import allreduce_record, bitwise_or, pack_bits, unpack_bits
 from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
@@ -61,14 +63,17 @@ async def exchange_usage(
     parameter. It also combines the ranks' `doubts`, which are flags that invalidate a speculatively started
     synchronization.
     """
-    own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
-    extra = () if doubts is None else (*DOUBTS, UNEXPECTED)
-    flags: set[str] = set()
+    own_sparse = set(compress(leaves, map(attrgetter("is_sparse"), leaves.values())))
+    own_dense, extra = leaves.keys() - own_sparse, () if doubts is None else (*DOUBTS, UNEXPECTED)
+    dense, sparse, all_doubts = set[str](), set[str](), set[str]()
     for axes, shared in group_paths_by_axes(sent, paths, context.axes).items():
-        names = [layout + path for layout in "ds" for path in shared]
-        flags |= await any_of([*names, *extra], own_flags, context.along(axes))
-    used = frozenset([flag[1:] for flag in flags.difference(extra)])
-    return Usage(used, frozenset([path for path in used if "d" + path not in flags]), frozenset(flags) & {*extra})
+        own = [*map(own_dense.__contains__, shared), *map(own_sparse.__contains__, shared)]
+        own += [doubt in (doubts or ()) for doubt in extra]
+        flags = unpack_bits(await allreduce_record(pack_bits(own), bitwise_or, context.along(axes), "flags"))
+        dense.update(compress(shared, flags))
+        sparse.update(compress(shared, flags[len(shared) :]))
+        all_doubts.update(compress(extra, flags[2 * len(shared) :]))
+    return Usage(frozenset(dense | sparse), frozenset(sparse - dense), frozenset(all_doubts))
 
 
 async def fill_missing(
