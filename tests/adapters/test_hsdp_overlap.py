@@ -158,7 +158,7 @@ def test_gradients_of_a_head_called_outside_the_root_forward_are_sent_during_bac
     model, mesh = Body(), build_mesh(2, 2)
     for module in (*model.layers, model):
         fully_shard(module, mesh=mesh)
-    handle, step_bytes = pc.attach("chain(compress('bf16'), average())", model), 0
+    handle, step_bytes = pc.attach("chain(bucketize('1B'), compress('bf16'), average())", model), 0
     for step in range(3):
         model.zero_grad()
         probe = wait_for_bytes(handle, 2 * step_bytes // 3)  # two of the three layers, from the second step
