@@ -69,7 +69,7 @@ def test_nan_propagation_costs_no_extra_round_on_gloo_and_one_extra_all_reduce_o
     plain, custom = pc.chain(pc.bucketize(), pc.average()), HIDING["lion"]
     assert pc.simulate(custom, trees, **SCALED).rounds == pc.simulate(plain, trees).rounds
     assert pc.simulate(custom, trees, backend="nccl", **SCALED).rounds == [2, 2]
-    assert pc.simulate(HIDING["sign after"], trees, backend="nccl", **SCALED).rounds == [len(SHAPES)] * 2
+    assert pc.simulate(HIDING["sign after"], trees, backend="nccl", **SCALED).rounds == [1, 1]
 
 
 @pytest.mark.parametrize("options", [{}, SCALED])

@@ -71,8 +71,10 @@ def test_average_packs_small_leaves_and_sends_large_ones_alone(codec, tolerance,
     assert run.rounds == pc.simulate(pipeline, one_of_each, nodes=nodes).rounds
 
 
-@pytest.mark.parametrize("stage", ['compress("topk")', 'compress("int8")', 'compress("sqrt8")', 'bucketize("1B")'])
-def test_average_packs_nothing_under_a_scale_a_selection_or_a_small_cap(stage):
+@pytest.mark.parametrize(
+    "stage", ['compress("topk")', 'compress("int8")', 'error_feedback(), compress("bf16")', 'bucketize("1B")']
+)
+def test_average_packs_nothing_under_a_scale_a_selection_residuals_or_a_small_cap(stage):
     pipeline = pc.parse(f"chain({stage}, average())")
     trees = [{"a": torch.arange(600.0) + rank, "b": 1e-6 * torch.arange(600.0) * rank} for rank in range(3)]
     run = pc.simulate(pipeline, trees)

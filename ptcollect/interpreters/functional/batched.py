@@ -75,7 +75,7 @@ class _BatchedReducer(Reducer):
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}  # they are in no bucket
         ordered = sort_leaves(tree) if context.call.custom.sorts_leaves else tree
         one_rank = {path: leaf[0] for path, leaf in ordered.items()}
-        wire = self._pack_small_leaves(context.wire)
+        wire = self._pack_small_leaves(context)
         for spec in wire.buckets(one_rank, self._find_alone_size(context), context.call.links.streamed):
             results |= self._reduce_bucket({path: tree[path] for path in spec.paths}, spec, context, options)
         return {path: results[path] for path in tree}, state

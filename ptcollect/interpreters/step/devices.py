@@ -60,10 +60,9 @@ def compare_placements(placements: Mapping[str, LeafDevices], *, has_buckets: bo
 
 
 def may_use_buckets(pipeline: Pipeline) -> bool:
-    """Return False if `pipeline` is known to send each tensor separately, as the ring does without `bucketize`."""
-    # Other senders, such as `all_gather`, make their own buckets too.
-    sends_separately = all(isinstance(each, Reducer) and not each._packs for each in pipeline.reducers())
-    return not sends_separately or any(isinstance(stage, (Bucketize, Tiles)) for stage in pipeline.all_stages())
+    """Return False if `pipeline` is known to make no buckets by device, as a reducer without `bucketize`."""
+    has_other_sender = not all(isinstance(each, Reducer) for each in pipeline.reducers())  # such as `all_gather`
+    return has_other_sender or any(isinstance(stage, (Bucketize, Tiles)) for stage in pipeline.all_stages())
 
 
 def get_device_type(device: str) -> str:
