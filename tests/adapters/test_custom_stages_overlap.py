@@ -93,7 +93,8 @@ TRANSFORMS = {
 
 @on_ranks(2, name=tuple(TRANSFORMS))
 def test_a_leafwise_custom_transform_overlaps_with_backward(rank, n, name):
-    width = 1500 if name == "decorated" else 16  # in a function's fixed order, buckets below 8 MiB wait for the next
+    # In a function's fixed order, buckets below 8 MiB wait for the next. `average` packs leaves of up to 256 x 256.
+    width = 1500 if name == "decorated" else 260
     assert_later_layers_are_sent_early(build_layers(width), TRANSFORMS[name])
 
 
