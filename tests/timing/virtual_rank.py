@@ -1,5 +1,6 @@
 """A rank that runs the real scheduler and stages, one request at a time, beside a backward pass of its own."""
 
+import random
 from collections import deque
 
 from ptcollect.foundation.leaves.gradients import run_deferred
@@ -10,7 +11,8 @@ from ptcollect.interpreters.step.caller import Caller
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.order import Order, choose_order
 from ptcollect.interpreters.step.schedule import drive
-from ptcollect.interpreters.step.usage import CHANGED, Usage
+from ptcollect.interpreters.step.usage import CHANGED, Prediction, Usage
+from ptcollect.interpreters.step.usage_history import UsageHistory
 from ptcollect.stages.comm.requests import Arrival
 from ptcollect.stages.comm.reuse import ResidualReuse
 
@@ -55,6 +57,7 @@ class VirtualRank:
         self.endpoint = cluster.make_endpoint(rank, f"rank {rank}", templates)
         self.state = pipeline.init(templates)
         self.reuse = ResidualReuse()
+        self.random = random.Random(rank)
 
     def begin_call(self, gradients, backward_order, options, *, is_certain, changes_late=False):
         """Start a call as the adapters do. Backward will produce the `gradients` in `backward_order`.
@@ -70,6 +73,8 @@ class VirtualRank:
             self.arrivals = RecordingArrivals(self.templates, Usage(frozenset(self.templates)), certain=is_certain)
             self.arrivals.reuse = self.reuse if self.caller == "DDP hook" else None
             self.arrivals.doubts = set() if self.caller == "early call of HSDP" else None
+            self.arrivals.prediction = self.predict_usage()
+            self.expect_changes()
             is_inline = self.network.transport == "nccl"
             self.order = Order.TRANSFERS_FIRST if is_inline else choose_order(self.pipeline, self.endpoint)
             tree = self.templates
@@ -79,6 +84,18 @@ class VirtualRank:
         self.steps = drive(call.run(tree), self.post, self.order)
         self.awaited, self.result = None, None
         self.seen_news = 0
+
+    def predict_usage(self):
+        """Return the gradients of the running pass, sometimes without one, as under a reentrant checkpoint."""
+        used = frozenset(path for path in self.undelivered if path is not None)
+        if used and self.random.random() < 0.2:
+            used -= {self.random.choice(sorted(used))}
+        return Prediction(used, frozenset(self.templates) - used if self.caller == "gradient hooks" else frozenset())
+
+    def expect_changes(self):
+        """Make the next call use its predictions, which a real program does only after several steps."""
+        for order in self.endpoint.launch_orders.values():
+            order.history = UsageHistory(is_first=False, since_change=0)
 
     def post(self, request, task):
         if isinstance(request, Arrival):
