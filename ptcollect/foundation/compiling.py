@@ -21,7 +21,7 @@ _REASON = (
     "chain, init, start, pc.vmap, simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
 _DISABLE_OPTIONS = {"reason": _REASON} if "reason" in inspect.signature(torch.compiler.disable).parameters else {}
-_get_frame_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", object)  # unknown in torch 2.6
+_get_frame_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", object)  # or assume one
 
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:
