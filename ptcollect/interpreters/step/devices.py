@@ -60,7 +60,7 @@ def compare_placements(placements: Mapping[str, LeafDevices], *, has_buckets: bo
 
 
 def may_use_buckets(pipeline: Pipeline) -> bool:
-    """Return False if `pipeline` is known to send each tensor separately, as a reducer does without `bucketize`."""
+    """Return False if `pipeline` is known to make no buckets by device, as a reducer without `bucketize`."""
     has_other_sender = not all(isinstance(each, Reducer) for each in pipeline.reducers())  # such as `all_gather`
     return has_other_sender or any(isinstance(stage, (Bucketize, Tiles)) for stage in pipeline.all_stages())
 
