@@ -99,6 +99,8 @@ def draw(name):
     choices = {key: rng.choice(values) for key, values in OPTIONS.items()}
     shapes = rng.choices(SHAPES, k=3)
     step_weights = [draw_weights(rng, choices["weights"], WORLD_SIZE) for _ in range(STEP_COUNT + 1)]
+    if choices["weights"]:  # a residual waits while its gradient is zero, so all ranks take part in the last step
+        step_weights[-1] = [1.0] * WORLD_SIZE
     if choices["weights"] == "all idle once":
         step_weights[1] = [0.0] * WORLD_SIZE
     if choices["group"] or PIPELINES[choices["pipeline"]] is None:  # FSDP's own all-reduce needs the same layers
@@ -158,7 +160,7 @@ def make_batches(program, index, rank):
         magnitude = math.nan  # the mean over no samples
     shapes = {}
     for layer, shape in enumerate(program.shapes):
-        if not (program.unused and layer == 1 and rank >= 2):
+        if not (program.unused and layer == 1 and rank >= 2 and index < STEP_COUNT):
             shapes |= {f"{layer}.weight": shape, f"{layer}.bias": shape[:1]}
     dtype = PRECISIONS[program.precision][1]
 
