@@ -131,22 +131,59 @@ def make_filters() -> Tensor:
     return torch.randn(64, 64, 3, 3).contiguous(memory_format=torch.channels_last)
 
 
-def list_calls() -> Groups:
-    def pair(name: str, rival: Run, own_name: str, own: Run) -> Callable[[], Runs]:
-        return lambda: {name: rival, own_name: own}
+def pair(name: str, rival: Run, own_name: str, own: Run) -> Callable[[], Runs]:
+    return lambda: {name: rival, own_name: own}
 
-    loss, scalars, x = {"loss": 1.0}, make_leaves(10, lambda: torch.tensor(1.0)), torch.randn(10_000)
+
+def list_moves(size: str, x: Tensor) -> Groups:
     gather = partial(dist.all_gather_into_tensor, x.new_empty(RANKS * len(x)), x)
+    yield f"all_gather, {size}", pair("all_gather_into_tensor", gather, "all_gather", partial(pc.all_gather, x))
+    if hasattr(pc, "ppermute"):
+        own = partial(pc.ppermute, x, [(0, 1), (1, 0)])
+        yield f"ppermute, {size}", pair("batch_isend_irecv", partial(swap, x), "ppermute", own)
+        rival = partial(dist.all_to_all_single, torch.empty_like(x), x)
+        own = partial(pc.all_to_all, x, split_axis=0, concat_axis=0, tiled=True)
+        yield f"all_to_all, {size}", pair("all_to_all_single", rival, "all_to_all", own)
+
+
+def build_decay(count: int, numel: int) -> Runs:
+    """Return means with weight decay, which read the parameters."""
+    tree, params = (make_leaves(count, lambda: torch.randn(numel)) for _ in range(2))
+
+    def decay(grads: dict[str, Tensor], params: dict[str, Tensor]) -> dict[str, Tensor]:
+        return {name: grad.add(params[name], alpha=0.1) for name, grad in grads.items()}
+
+    runs: Runs = {"all_reduce": lambda: decay(average_flat(tree), params)}
+    if hasattr(pc, "as_torchopt"):
+        pipeline = pc.chain(AVERAGE, pc.stateless(decay))
+        runs["params"] = partial(pipeline, tree, params=params)
+        runs["as_torchopt"] = partial(pc.as_torchopt(pipeline).update, tree, {}, params)
+    return runs
+
+
+def build_counts(numel: int) -> Runs:
+    counts = torch.randint(1000, (numel,))
+    return {"all_reduce": lambda: average_flat({"counts": counts.double()}), "average": partial(AVERAGE, counts)}
+
+
+def build_logged_loss() -> Runs:
+    loss = torch.ones((), requires_grad=True) * 2
+
+    def average_loss() -> float:
+        return average_flat({"loss": loss.detach()})["loss"].item()
+
+    return {"all_reduce": average_loss, "average": lambda: AVERAGE(loss).item()}
+
+
+def list_calls() -> Groups:
+    loss, scalars = {"loss": 1.0}, make_leaves(10, lambda: torch.tensor(1.0))
     yield "one float", pair("all_reduce", partial(average_numbers, loss), "average", partial(AVERAGE, loss))
     yield "10 scalar tensors", pair("all_reduce", partial(average_flat, scalars), "average", partial(AVERAGE, scalars))
-    yield "all_gather, 40 KB", pair("all_gather_into_tensor", gather, "all_gather", partial(pc.all_gather, x))
-    if (ppermute := getattr(pc, "ppermute", None)) is not None:
-        own = partial(ppermute, x, [(0, 1), (1, 0)])
-        yield "ppermute, 40 KB", pair("batch_isend_irecv", partial(swap, x), "ppermute", own)
-    if (all_to_all := getattr(pc, "all_to_all", None)) is not None:
-        rival = partial(dist.all_to_all_single, torch.empty_like(x), x)
-        own = partial(all_to_all, x, split_axis=0, concat_axis=0, tiled=True)
-        yield "all_to_all, 40 KB", pair("all_to_all_single", rival, "all_to_all", own)
+    yield "a loss with a history", build_logged_loss
+    for size, numel in (("40 KB", 10_000), ("40 MB", 10_000_000)):
+        yield from list_moves(size, torch.randn(numel))
+        yield f"integers, {size}", partial(build_counts, numel // 2)
+        yield f"weight decay, {size}", partial(build_decay, 10, numel // 10)
     yield "40 KB", partial(build_calls, 1, lambda: torch.randn(10_000))
     yield "10 x 4 KB", partial(build_calls, 10, lambda: torch.randn(32, 32))
     yield "1 MB", partial(build_calls, 1, lambda: torch.randn(250_000))

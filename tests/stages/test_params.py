@@ -183,6 +183,15 @@ def test_an_argument_with_a_default_keeps_it():
     ]
 
 
+def test_weight_decay_refuses_scaled_gradients():
+    scaler, params = torch.amp.GradScaler("cpu"), torch.ones(2)
+    grads = scaler.scale(torch.full((2,), 3.0))
+    decay = pc.stateless(lambda g, params: g + params)
+    with pytest.raises(pc.PipelineError, match="loss_scale=scaler"):
+        decay(grads, params=params)
+    assert (decay(grads, params=params, loss_scale=scaler) / scaler.get_scale()).tolist() == [4, 4]
+
+
 def test_check_pipeline_passes_params():
     pc.testing.check_pipeline(SYNC)
 
