@@ -92,7 +92,7 @@ class Trial:
         return run
 
     def check_agreement(self, run: Simulation, step: int) -> None:
-        pipeline, keepers = self.pipeline, self.pipeline.saved_keepers
+        pipeline, keepers = self.pipeline, self.pipeline._saved_keepers
         sending = {stage.axis for stage in pipeline.list_senders()}
         if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
             return  # ranks along another dim are meant to differ
@@ -111,7 +111,7 @@ class Trial:
     def check_resume(self, trees: list[Any], states: list[State], run: Simulation) -> None:
         if not self.pipeline.stateful:
             return
-        keepers, file = self.pipeline.saved_keepers, io.BytesIO()
+        keepers, file = self.pipeline._saved_keepers, io.BytesIO()
         others = {rank: own_part(state, keepers) for rank, state in enumerate(states)}
         try:
             torch.save(pack_checkpoint(states[0], keepers, Slot(0, self.ranks), others), file)
@@ -210,7 +210,7 @@ class Trial:
 
 def draw_params(pipeline: Pipeline, trees: Sequence[Any]) -> list[Any] | None:
     """Return equal parameters for all ranks, which depend only on the paths and shapes; None if no stage takes them."""
-    if not pipeline.reads_params:
+    if not pipeline._reads_params:
         return None
     leaves, _ = flatten(trees[0], numbers=True)
     return [{path: draw_basis(path, x.shape, torch.float64).to(x) for path, x in leaves.items()}] * len(trees)

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
@@ -136,3 +137,17 @@ def test_buckets_are_still_sent_during_backward(rank, n, wrapper):
         with pc.traffic() as sent:
             model(torch.ones(1, WIDTH), [0, 1 + (step + 3 * rank) % (DEPTH - 1)]).backward()
     handle.remove()
+
+
+@on_ranks(2)
+def test_changes_along_one_mesh_dim_do_not_affect_a_later_handle_along_another(rank, n):
+    mesh, model = init_device_mesh("cpu", (2, 1), mesh_dim_names=("outer", "inner")), Layers()
+    for axis in ("inner", "outer"):
+        handle = pc.attach(pc.chain(pc.bucketize("2KiB"), pc.average(axis=axis)), model, group=mesh)
+        for step in range(3):
+            model.zero_grad()
+            model(torch.full((WIDTH,), rank + 1.0), [0, 1 + step % 2 if (axis, rank) == ("inner", 1) else 1]).backward()
+        handle.remove()
+    reference = Layers()
+    (sum(reference(torch.full((WIDTH,), each + 1.0), [0, 1]) for each in range(n)) / n).backward()
+    torch.testing.assert_close(model[1].weight.grad, reference[1].weight.grad)

@@ -152,12 +152,12 @@ def test_law_2_structure_shape_dtype_device_and_strides_are_preserved(row: Row):
     assert_no_complaints(complaints)
 
 
-def difference(old: Tensor | None, new: Tensor | None, row: Row) -> str | None:
+def difference(old: Tensor | None, new: Tensor | None, row: Row | None = None) -> str | None:
     if old is None or new is None:
         return None if old is new else f"was {old}, is {new}"
     for what, a, b in (
         ("shape", old.shape, new.shape),
-        ("dtype", row.result_dtype(old.dtype), new.dtype),
+        ("dtype", row.result_dtype(old.dtype) if row else old.dtype, new.dtype),
         ("device", old.device, new.device),
         ("strides", oracle.strides(old), oracle.strides(new)),
     ):
@@ -342,7 +342,7 @@ def test_dtype_that_cannot_be_averaged_raises_and_names_the_leaf(dtype):
             pc.simulate(pipeline, inputs)
 
 
-def test_gather_avg_returns_the_input_unchanged_on_non_root_ranks():
+def test_gather_avg_returns_the_input_unchanged_on_non_root_ranks(as_adapter):
     inputs = [make("mixed", rank) for rank in range(4)]
     for pipeline in (pc.gather_avg(root=2), pc.chain(pc.bucketize(64), pc.compress("bf16"), pc.gather_avg(root=2))):
         results = pc.simulate(pipeline, inputs).trees

@@ -152,11 +152,6 @@ def test_error_for_a_malformed_topology_lists_the_known_names():
         pc.gossip_avg("ring(")
 
 
-def test_update_rejects_an_optax_style_params_argument():
-    with pytest.raises(TypeError, match=r"update\(tree, state\): too many .* unlike Optax"):
-        INT8.update(GRADS, INT8.init(GRADS), GRADS)
-
-
 def test_using_the_handle_as_the_model_raises_a_helpful_error():
     handle = pc.attach("dense", nn.Linear(2, 2))
     with pytest.raises(TypeError, match="returns a handle, not the model"):

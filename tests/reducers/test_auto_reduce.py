@@ -86,7 +86,7 @@ def test_subnormal_means_are_bitwise_identical_on_all_ranks(n, codec):
 
 
 @pytest.mark.parametrize("n", [3, 6, 8])
-def test_integer_means_are_exact(n):
+def test_integer_means_are_exact(n, as_adapter):
     inputs = [torch.tensor([2**40 + rank, rank]) for rank in range(n)]
     mean = torch.tensor([oracle_mean([2**40 + rank for rank in range(n)]), oracle_mean(list(range(n)))])
     assert all(torch.equal(tree, mean) for tree in pc.simulate(pc.auto_reduce(), inputs).trees)

@@ -34,12 +34,15 @@ def test_average_matches_the_float64_mean(setting, codec):
     for name in ("mixed", "strided", "complex", "integers", "narrow", "numel_1"):
         trees = tables.trees(name, n)
         results = pc.simulate(pipeline, trees, **setting).trees
-        expected = oracle.expected([oracle.mean(codec, tables.hops)], trees)[0]
+        expected = oracle.expected([oracle.mean(codec, tables.hops)], trees, float_means=True)[0]
         assert all(oracle.same_bits(each, results[0]) for each in results), name
         for leaf, before, right in zip(oracle.leaves(results[0]), oracle.leaves(trees[0]), expected, strict=True):
             if leaf is not None:
                 assert not oracle.complaint(leaf, right), name
-                assert (leaf.dtype, oracle.strides(leaf)) == (before.dtype, oracle.strides(before)), name
+                assert (leaf.dtype, oracle.strides(leaf)) == (
+                    oracle.mean_dtype(before.dtype),
+                    oracle.strides(before),
+                ), name
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)

@@ -187,7 +187,7 @@ def test_state_is_a_dict_keyed_by_stage_and_parameter_path():
     pipeline = pc.chain(momentum(0.5), RING, momentum(0.25), pc.all_gather_avg())
     state = pipeline.init({"fc": {"weight": torch.ones(2)}})
     assert state["step"] == 0
-    assert set(state) == {"step", "momentum", "momentum_1"}
+    assert set(state) == {"step", "momentum", "momentum_1", "rank", "ranks"}
     assert list(state["momentum"]["m"]) == ["fc.weight"]
     assert RING.init(GRADS) == {}
 

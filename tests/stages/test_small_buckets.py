@@ -103,3 +103,10 @@ def test_two_ranks_average_a_small_bucket_in_one_round_with_the_rings_result(dty
     run, ring = pc.simulate(pc.average(), trees), pc.simulate(pc.ring_reduce(), trees)
     torch.testing.assert_close(run.trees, ring.trees, rtol=0, atol=0)
     assert (run.bytes, run.rounds) == (ring.bytes, [1, 1])
+
+
+@on_ranks(2)
+def test_each_result_has_its_own_storage(rank, n):
+    results = pc.average()([torch.full((size,), float(rank)) for size in (2, 3, 1000)])
+    assert [result.untyped_storage().nbytes() for result in results] == [8, 12, 4000]
+    assert results[1].tolist() == [0.5] * 3

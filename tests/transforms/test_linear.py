@@ -99,7 +99,7 @@ def test_senders_avg_averages_only_over_ranks_with_nonzero_values():
     ]
     run = pc.simulate(pc.senders_avg(), [{"w": tree, "steps": tree.long()} for tree in trees])
     assert run.trees[1]["w"].tolist() == [3.0, -2.0, 0.0, 3.0]
-    assert run.trees[1]["steps"].tolist() == [3, -1, 0, 3]  # -2/3 is nearer to -1
+    assert run.trees[1]["steps"].tolist() == pytest.approx([3, -2 / 3, 0, 3])
     large = pc.simulate(pc.senders_avg(), [torch.tensor([3e38])] * 3)
     assert large.trees[0].item() == pytest.approx(3e38)
 

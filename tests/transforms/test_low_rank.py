@@ -205,7 +205,7 @@ def test_result_is_an_orthogonal_projection_of_the_mean():
     assert y.norm() < mean.norm()
 
 
-def test_strides_and_dtypes_are_preserved():
+def test_strides_and_dtypes_are_preserved(as_adapter):
     trees = [
         {
             "t": real(11, 9, seed=r).T,

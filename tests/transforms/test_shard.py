@@ -91,7 +91,7 @@ def test_representable_mean_has_no_intermediate_overflow(reducer, axes, value, d
     ],
     ids=str,
 )
-def test_integer_means_are_rounded_once(reducer, numbers, dtype):
+def test_integer_means_are_rounded_once(reducer, numbers, dtype, as_adapter):
     inputs = [torch.tensor([number] * 5, dtype=dtype) for number in numbers]
     right = [round(Fraction(sum(numbers), 4))] * 5
     for wrap in (pc.chain(), pc.bucketize(16), pc.compress("bf16")):
@@ -100,7 +100,7 @@ def test_integer_means_are_rounded_once(reducer, numbers, dtype):
             assert simulate_on_mesh(sync, inputs, {"node": 2, "local": 2}).tolist() == right
 
 
-def test_integer_means_on_three_mesh_levels_are_exact():
+def test_integer_means_on_three_mesh_levels_are_exact(as_adapter):
     generator = torch.Generator().manual_seed(0)
     inputs = [torch.randint(-(2**31), 2**31, (40,), generator=generator).to(torch.int32) for _ in range(18)]
     sync = pc.chain(pc.shard("local"), pc.shard("node"), pc.ring_reduce(axis="rack"))
@@ -256,7 +256,7 @@ def test_each_independent_encoding_gets_a_distinct_random_key():
 
 @pytest.mark.parametrize("wrap", [pc.chain(), pc.bucketize(64), pc.compress("bf16")], ids=repr)
 @every_reducer
-def test_mesh_dim_of_size_one_has_no_effect(reducer, wrap):
+def test_mesh_dim_of_size_one_has_no_effect(reducer, wrap, as_adapter):
     inputs = [make("mixed", rank) for rank in range(3)]
     one_per_node = pc.simulate(
         pc.chain(wrap, pc.shard("local"), reducer(axis="node")), inputs, axes={"node": 3, "local": 1}

@@ -108,7 +108,7 @@ def reduce_gradients(
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
     local_grads = {name: p.grad if p.requires_grad else None for name, p in params.items()}
     caller = caller._replace(like=params, defers_writes=True)
-    if pipeline.reads_params:
+    if pipeline._reads_params:
         options = add_params(options, params)
     outcome = run_for_adapter(pipeline, local_grads, state, {"missing": "zeros", **options}, caller)
     run_deferred(outcome.writes)

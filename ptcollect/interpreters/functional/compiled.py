@@ -196,7 +196,7 @@ def _register(
     key, owner = f"{next(_serials)}: {pipeline!r}", None
     _calls[key] = [weakref.ref(each, lambda _: _calls.pop(key, None)) for each in objects], layout
     with suppress(PipelineError):  # the engine raises it again, and tells the other ranks
-        if has_per_rank_entries(pipeline.checked_state(state), pipeline.saved_keepers):
+        if has_per_rank_entries(pipeline.checked_state(state), pipeline._saved_keepers):
             owner = position(axes_of(group) if pipeline.needs_group or options.get("weight") is not None else {})
     return key, owner, obstacle
 
@@ -259,7 +259,7 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
 
 
 def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Outcome:
-    may_cut = pipeline.calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
+    may_cut = pipeline._calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
     watch = start_watch(pipeline, tree, state, options.get("params")) if may_cut else None
     with watch or nullcontext():
         outcome = engine.run(

@@ -20,7 +20,8 @@ from ptcollect.foundation.options import Group, Options, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.all_gather import group_leaves
-from ptcollect.interpreters.functional.ranks import active_ranks, simulated_axes
+from ptcollect.interpreters.functional.ranks import active_ranks
+from ptcollect.interpreters.planning.simulate import simulated_axes
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.comm import Comm

@@ -39,8 +39,6 @@ class VirtualRanks(NamedTuple):
 
 
 active_ranks: ContextVar[VirtualRanks | None] = ContextVar("virtual ranks", default=None)
-simulated_axes: ContextVar[Mapping[str | None, Axis] | None] = ContextVar("simulated axes", default=None)
-"""The place of the rank that `simulate` is running."""
 
 
 def differs_by_rank(x: Tensor, rank: Tensor) -> bool:

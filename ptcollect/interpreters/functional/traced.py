@@ -228,7 +228,7 @@ class _TracedSteps(CallSteps):
         """Return the results that are known to have no derivative with respect to the inputs of any rank."""
         knows_peers = self.compares or not self.sends or self.virtual is not None
         is_leafwise = all(
-            stage.leafwise and not (stage.runs_user_code or stage.has_schedule) for stage in self.pipeline.all_stages()
+            stage.leafwise and not (stage.runs_user_code or stage._has_schedule) for stage in self.pipeline.all_stages()
         )
         return outputs.keys() - variables if knows_peers and is_leafwise else set()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Generator, Mapping, Sequence, Sized
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, Literal
@@ -19,7 +20,6 @@ from ptcollect.foundation.options import LossScale, Options, RunOptions
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
-from ptcollect.interpreters.functional.ranks import simulated_axes
 from ptcollect.interpreters.planning.clock import Clock, Label, Wait
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
 from ptcollect.interpreters.planning.link import Link, refuse_rate
@@ -35,12 +35,15 @@ from ptcollect.interpreters.step.traffic import Traffic, by_rank
 from ptcollect.reducers.averaging import split_evenly
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.context import Axis
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
 from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unused_rules import check_rules
 
 Tree = TypeVar("Tree", default=Any)  # the default keeps a bare `Simulation` valid under --strict
+simulated_axes: ContextVar[Mapping[str | None, Axis] | None] = ContextVar("simulated axes", default=None)
+"""The place of the rank that `simulate` is running."""
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,7 @@ def _describe_affected_stages(pipeline: Pipeline) -> tuple[str, str]:
     Custom reducers are ignored, because they are usually linear.
     """
     stages = [stage for stage in pipeline.all_stages() if not stage.sends and pipeline.works_on != "parameters"]
-    nonlinear = [repr(each) for each in stages if each.takes_params or (each.is_builtin and each.name in _CLIPPING)]
+    nonlinear = [repr(each) for each in stages if each._takes_params or (each.is_builtin and each.name in _CLIPPING)]
     custom = [repr(stage) for stage in stages if stage.runs_user_code]
     return next(iter(nonlinear), ""), next(iter(custom), "")
 

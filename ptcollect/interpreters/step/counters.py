@@ -17,6 +17,7 @@ from ptcollect.foundation.state.layout import StageStates
 from ptcollect.reducers.all_gather import all_gather_avg
 from ptcollect.reducers.capped_avg import capped_avg
 from ptcollect.reducers.factory import Reducer
+from ptcollect.reducers.halves import GatherRows
 from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
@@ -32,15 +33,20 @@ INTEGERS = frozenset([torch.int8, torch.int16, torch.int32, torch.int64, torch.u
 
 def find_counters(pipeline: Pipeline, leaves: Mapping[str, Tensor]) -> dict[str, torch.dtype]:
     """Return the integer leaves that `pipeline` averages, each with the dtype of its mean."""
-    if pipeline.keeps_integers:
+    if pipeline._keeps_integers:
         return {}
     integers = {path: leaf for path, leaf in leaves.items() if leaf.dtype in INTEGERS}
     return {path: _choose_dtype(leaf) for path, leaf in integers.items() if _is_averaged(pipeline, path)}
 
 
 def _is_averaged(pipeline: Pipeline, path: str) -> bool:
-    reducers = [each for each in find_reducers(pipeline, path) if not each.selects and each.result != "sum"]
-    return any(each.result != "other" or not each.runs_user_code for each in reducers)
+    return any(map(_takes_mean, find_reducers(pipeline, path)))
+
+
+def _takes_mean(reducer: Pipeline) -> bool:
+    if reducer.selects or reducer.result == "sum" or isinstance(reducer, GatherRows):
+        return False
+    return reducer.result != "other" or not reducer.runs_user_code
 
 
 def _choose_dtype(leaf: Tensor) -> torch.dtype:

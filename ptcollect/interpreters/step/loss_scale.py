@@ -23,7 +23,6 @@ from ptcollect.foundation.leaves.dtypes import (
     has_little_range,
     make_divisor,
     match_strides,
-    select_floating,
     wide_dtype,
 )
 from ptcollect.foundation.leaves.events import is_capturing
@@ -157,8 +156,9 @@ class Rescale(Pipeline):
     """Whether the leaves may be overwritten even if they are not `Donated`."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        out, remaining = dict(tree), select_floating(tree)
-        for paths in () if self.is_traced else _group_paths(tree, self.dtypes):
+        # The mean of an integer leaf is a float by now, but has never been scaled.
+        out, remaining = dict(tree), {path: x for path, x in tree.items() if _can_scale(self.dtypes[path])}
+        for paths in () if self.is_traced else _group_paths(remaining, self.dtypes):
             leaves = [remaining.pop(path) for path in paths]
             products = leaves if self.in_place or isinstance(tree, Donated) else _copy_group(leaves, leaves[0].dtype)
             scale_each(products, self.scale)
@@ -168,6 +168,10 @@ class Rescale(Pipeline):
         for path, leaf in remaining.items():
             out[path] = match_strides((leaf * self.scale).to(self.dtypes[path]), leaf)
         return out, state
+
+
+def _can_scale(dtype: torch.dtype) -> bool:
+    return dtype.is_floating_point or dtype.is_complex
 
 
 def _group_paths(tree: Leaves, dtypes: Mapping[str, torch.dtype] | None = None) -> list[list[str]]:

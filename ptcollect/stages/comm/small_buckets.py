@@ -12,6 +12,7 @@ import operator
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.dtypes import fresh_copy
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.wire import BucketSpec, Streamed, Wire
 
@@ -37,6 +38,11 @@ def move_into_buckets(tree: Leaves, wire: Wire, streamed: Streamed) -> Leaves:
         return {}
     firsts = {path: tree[spec.paths[0]] for spec in wire.buckets(tree, None, streamed) for path in spec.paths}
     return {path: tree[path].to(first.device) for path, first in firsts.items() if tree[path].device != first.device}
+
+
+def copy_out_of_buckets(results: Leaves, inputs: Leaves) -> Leaves:
+    """Return copies of the small `results` that are not `inputs`. A view would keep and pickle its whole bucket."""
+    return {path: fresh_copy(x) for path, x in results.items() if x.numel() <= _MAX_LEAF and x is not inputs[path]}
 
 
 @functools.lru_cache(maxsize=256)

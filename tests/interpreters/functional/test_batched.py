@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.foundation.state.formats import reset_owner
 from ptcollect.interpreters.functional import collective
 from ptcollect.stages.comm import pieces
 
@@ -71,7 +72,7 @@ def stack(trees):
     def join(*values):
         return torch.stack(values) if torch.is_tensor(values[0]) else values[0]
 
-    return optree.tree_map(join, *({k: v for k, v in tree.items() if k not in ("rank", "ranks")} for tree in trees))
+    return optree.tree_map(join, *map(reset_owner, trees))
 
 
 def compare(sync, ranks, *, batched=True, dtype=torch.float32, shapes=SHAPES, weights=None, axes=None, **options):

@@ -68,6 +68,8 @@ def test_real_ranks_get_floats_and_adapters_write_integers(rank, n):
     assert MEAN(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
     assert pc.chain(pass_on(), MEAN)(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
     assert pc.chain(pass_on(), MEAN)({"n": torch.tensor(rank**2)}, loss_scale=4.0)["n"] == pytest.approx(5 / 3)
+    for text in ("dense", "sqrt8", "chain(clip_by_global_norm(1.0), average())"):
+        check_counters(pc.parse(text)(make_tree(rank), loss_scale=3.0), n)
     assert pc.chain(MEAN, pc.scale(0.5))(torch.tensor(rank)) == 0.5
     buffer = torch.tensor(rank * rank)
     pc.sync_params(MEAN, {"count": buffer})

@@ -226,7 +226,7 @@ def test_attach_never_calls_a_loss_scale_callable_that_is_not_needed():
     assert (model.weight.grad.item(), read_scale.call_count) == (12, 0)
 
 
-def test_unscaling_preserves_the_strides_of_an_integer_leaf():
+def test_unscaling_preserves_the_strides_of_an_integer_leaf(as_adapter):
     trees = [{"w": torch.ones(4), "count": (torch.arange(8) * rank)[::2]} for rank in (1, 3)]
     result = pc.simulate(pc.chain(pc.momentum(), pc.average()), trees, loss_scale=1024.0).trees[0]["count"]
     assert (result.tolist(), result.stride()) == ([0, 4, 8, 12], (2,))
