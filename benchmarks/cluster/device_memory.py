@@ -26,8 +26,12 @@ SETTINGS = {
     "DDP, 8 nodes": Case("llama1b", "ddp", STOCK),
     "HSDP, 8 nodes": Case("llama8b", "hsdp", STOCK_BF16),
 }
-LEFT_OUT = ("hierarchical", "randk", "sparse_rounds")  # the first needs a mesh; the others take many minutes
-LINES = [name for name in ALL_SHORT_NAMES if name not in LEFT_OUT]
+LEFT_OUT = ("hierarchical", "randk")  # the first needs a mesh, and the second takes many minutes
+ROUNDS = (
+    "chain(diloco(20), error_feedback(), bucketize(device_cap='128MiB'), compress('int8'), average())",
+    "chain(diloco(500), bucketize(device_cap='128MiB'), average())",
+)
+LINES = [name for name in (*ALL_SHORT_NAMES, *ROUNDS) if name not in LEFT_OUT]
 ALSO_IN_BF16 = ("sqrt8", "int8")
 
 
@@ -57,7 +61,9 @@ def format_rows(rows: dict[str, list[float]]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--lines", nargs="+", default=LINES, help="texts for attach; by default the short names")
+    parser.add_argument(
+        "--lines", nargs="+", default=LINES, help="texts for attach; by default the short names and DiLoCo"
+    )
     parser.add_argument("--save", action="store_true", help="update results/device_memory.json")
     args = parser.parse_args()
     if args.save and args.lines != LINES:

@@ -125,9 +125,9 @@ def test_overflow_under_hsdp_skips_the_step_and_keeps_the_residuals(rank, n, gro
     handle, _ = pc.attach(INT8, model, group=group), pc.attach(INT8, twin, group=group)
     run_backward(model)
     run_backward(twin)
-    residual_norm = handle.metrics()["owed_norm"]
+    residual_norm = handle.metrics()["residual_norm"]
     assert not flatten(run_backward(model, 1, math.inf if rank == 3 else 1.0)).isfinite().all()
-    assert (handle.metrics()["owed_norm"], handle.metrics()["skipped"]) == (residual_norm, 1)
+    assert (handle.metrics()["residual_norm"], handle.metrics()["skipped"]) == (residual_norm, 1)
     assert residual_norm > 0
     assert_close(run_backward(model, 2), run_backward(twin, 2), atol=0)
 

@@ -106,7 +106,7 @@ import os, sys, torch, torch.distributed as dist, ptcollect as pc
 dist.init_process_group("gloo", init_method=sys.argv[1], rank=int(sys.argv[2]), world_size=2)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-pc.attach("diloco", model, optimizer)
+pc.attach("recipes.diloco()", model, optimizer)
 model(torch.ones(1)).backward()
 optimizer.step()
 dist.barrier()

@@ -640,7 +640,7 @@ def test_local_ranks_that_take_too_long_are_killed():
     ("options", "message"),
     [
         (["bench"], "torchrun --nproc-per-node 4 -m ptcollect bench"),
-        (["bench", "--pipelines", "rounds"], "communicates only once in 20 steps"),
+        (["bench", "--pipelines", "recipes.diloco(20)"], "communicates only once in 20 steps"),
         (["bench", "--local", "2", "--json", "nowhere/out.json"], "there is no folder nowhere"),
         (["bench", "--local", "2", "--pipelines", "dens"], "'dens' is not a public name"),
         (["bench", "--local", "2", "--sizes", "25MB,x"], "expected bytes as an int or a size such as"),

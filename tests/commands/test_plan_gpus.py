@@ -15,6 +15,7 @@ from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
 
 JOB = ("--backend", "nccl", "--params", "96M", "--world", 8, "--latency", "0s", "--inside-latency", "0s")
+DILOCO = "chain(diloco(500), bucketize(device_cap='128MiB'), average())"
 NODES = ("--ranks-per-node", 4, "--bandwidth", "1GB/s", "--memory-bandwidth", "1000GB/s")
 FSDP = (*NODES, "--wrapper", "fsdp")
 STOCK = "stock bf16"
@@ -200,9 +201,9 @@ def test_under_hsdp_a_rank_sends_its_shard_in_bfloat16(run):
 @pytest.mark.parametrize(
     ("options", "copies"),
     [
-        (NODES, {"dense": 0, "int8": 1 / 4, "diloco": 2 / 4}),
-        (("--ranks-per-node", 8), {"int8": 1, "diloco": 2}),
-        ((*NODES, "--wrapper", "hsdp"), {"int8": 1 / 4, "diloco": 2 / 4}),
+        (NODES, {"dense": 0, "int8": 1 / 4, DILOCO: 2 / 4}),
+        (("--ranks-per-node", 8), {"int8": 1, DILOCO: 2}),
+        ((*NODES, "--wrapper", "hsdp"), {"int8": 1 / 4, DILOCO: 2 / 4}),
         ((*NODES, "--param-dtype", "bfloat16"), {"sqrt8": 0, "int8": 1 / 4}),
         (FSDP, {"sqrt8": 0, "int8": 1 / 4}),
         ((*FSDP, "--ranks-per-node", 8), {"int8": 1}),
@@ -239,7 +240,7 @@ def test_stock_pytorch_is_recommended_when_the_speedup_is_small(run, wrapper, co
 
 
 def test_advice_for_a_clear_speedup_gives_the_attach_call_and_its_memory(run):
-    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 335 ms against 365
+    _, output = run(*NODES, "--compute", "300ms", "--pipelines", f"int8,low_rank,{DILOCO}")  # 335 ms against 365
     # 1536 MB for the model and AdamW, two residuals of 96 MB, and two buckets of 128 MiB.
     assert "Use int8: 335 ms per step, 0.92 of the stock setting's 365 ms" in output
     assert "It needs 2 GB per GPU" in output
@@ -272,7 +273,7 @@ def test_the_chart_includes_the_stock_pytorch_baseline(run, tmp_path):
         (("--wrapper", "zero"), '--wrapper: expected "ddp", "fsdp" or "hsdp"'),
         (("--wrapper", "fsdp", "--backend", "gloo"), "add --backend nccl"),
         (("--wrapper", "fsdp", "--world", 1), "at least 2 shards"),
-        ((*FSDP, "--pipelines", "diloco"), "diloco: cannot run under --wrapper fsdp"),
+        ((*FSDP, "--pipelines", "recipes.diloco()"), "diloco(): cannot run under --wrapper fsdp"),
         ((*FSDP, "--pipelines", "hierarchical"), "models only one reducer"),
         ((*FSDP, "--weights", "int9"), "--weights: "),
         ((*FSDP, "--weights", "int8(stochastic=True)"), "is random"),

@@ -167,7 +167,7 @@ def test_a_resumed_run_is_bitwise_identical(wrapper, pipelines, save, load, tmp_
 
 
 def check_deterministic_mode(rank, n):
-    names = "dense", "int8", "int4", "topk", "randk", "sign", "low_rank", "sparse_rounds"
+    names = "dense", "int8", "int4", "topk", "randk", "sign", "low_rank"
     for pipeline in (*names, "recipes.demo()", "recipes.sparse_loco(2)"):
         torch.use_deterministic_algorithms(False)
         expected = train_new_model("ddp", pipeline, 2)

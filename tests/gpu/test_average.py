@@ -100,7 +100,7 @@ def check_finish(rank, n):
     os.environ["GROUP_RANK"] = str(rank // 2)
     net = Net().bfloat16().to(DEVICE)
     optimizer = torch.optim.SGD(net.parameters(), lr=1.0)
-    handle = pc.attach("diloco", net, optimizer)
+    handle = pc.attach('chain(diloco(500), bucketize(device_cap="128MiB"), average())', net, optimizer)
     net(draw(rank, 0)).backward()
     optimizer.step()
     emulated_nccl.launches.clear()

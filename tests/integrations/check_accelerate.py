@@ -32,7 +32,7 @@ def check_ddp_is_switched_off_after_gc_freeze(folder):
     accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
     model, _ = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
     gc.freeze()
-    pc.integrations.accelerate.attach("diloco", accelerator)
+    pc.integrations.accelerate.attach("recipes.diloco()", accelerator)
     model(torch.tensor([1.0 + rank()])).backward()
     assert net.weight.grad == 1 + rank()
 

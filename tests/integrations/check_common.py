@@ -80,7 +80,7 @@ def check_a_checkpoint_without_state_starts_fresh(setup, folder):
 def check_feedback_resumes_under_a_scaler(setup, folder):
     metrics = assert_resumes(setup, INT8, folder, scaler=True).handle.metrics()
     assert metrics["skipped"] == 1
-    assert 0 < metrics["residual_norm"] == metrics["owed_norm"] < 0.1, "in units of the unscaled loss"
+    assert 0 < metrics["residual_norm"] < 0.1, "in units of the unscaled loss"
 
 
 @cases(setup=FRAMEWORKS)

@@ -19,7 +19,7 @@ SHAPES = {"a": (64, 129), "b": (128,), "c": (128,), "d": (3,), "e": (40, 50), "f
 QUIET = ("b", "d", "f")
 QUANTIZERS = (*dict.fromkeys(codec.name for codec in CODECS if isinstance(codec, pc.codecs.BlockCodec)), "rotated")
 ON_GRADIENTS = (*QUANTIZERS, "recipes.loco()", "recipes.one_bit_adam(1)", "recipes.demo()")
-ON_WEIGHTS = ("rounds", "sparse_rounds", "recipes.diloco(1)", "recipes.muloco(1)", "recipes.sparse_loco(1)")
+ON_WEIGHTS = ("recipes.diloco(1)", "recipes.muloco(1)", "recipes.sparse_loco(1)")
 CLUSTERS = {
     "two": (2, {}),
     "three": (3, {}),

@@ -136,7 +136,7 @@ GRAD = torch.ones(3)
 MISTAKES = {
     "got an instance of AdamW; pass the class": (TypeError, lambda: {"optimizer": AdamW([GRAD])}),
     "got AdamW with other parameters": (TypeError, lambda: {"optimizer": lambda _: AdamW([GRAD])}),
-    "diloco.*runs on weights": (pc.PipelineError, lambda: {"pipeline": "diloco"}),
+    "diloco.*runs on weights": (pc.PipelineError, lambda: {"pipeline": "recipes.diloco()"}),
     "gossip_avg.*runs on weights": (pc.PipelineError, lambda: {"pipeline": 'gossip_avg("ring")'}),
     "more than warmup=4 steps, got 4": (ValueError, lambda: {"warmup": 4}),
     ">= 0, got -1": (ValueError, lambda: {"warmup": -1}),

@@ -408,7 +408,7 @@ def test_source_string_does_not_affect_pipeline_equality_repr_or_pickle():
         ('attach("int8", model, offload=True)', '"int8"'),
         ('attach("dense", model)(grads)', '"dense"'),
         ('[attach("int8", model), attach("int8", model)]', '"int8"'),
-        ('overlap("rounds", model)', '"rounds"'),
+        ('overlap("recipes.diloco()", model)', '"recipes.diloco()"'),
         ('sync_params("int8", model)', '"int8"'),
         ('parse("int8")(grads)', '"int8"'),
         ('simulate("int8", [grads], [{"step": 0}])', '"int8"'),

@@ -138,7 +138,7 @@ def test_every_classvar_annotation_has_a_type_argument():
     assert not [path.name for path in sources if re.search(r": ClassVar(?!\[)", path.read_text(encoding="utf-8"))]
 
 
-@pytest.mark.parametrize("name", ["SQRT8", "Bf16", "DiLoCo", "Low_Rank", " DENSE\n"])
+@pytest.mark.parametrize("name", ["SQRT8", "Bf16", "Low_Rank", " DENSE\n"])
 def test_short_names_are_case_insensitive(name):
     assert pc.parse(name) == pc.parse(name.lower())
 

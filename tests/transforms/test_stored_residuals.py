@@ -111,7 +111,7 @@ def test_metrics_and_summaries_report_the_norm_of_decoded_residuals(store):
     for each in (None, store):
         pipeline = pc.chain(pc.error_feedback(store=each), *SIGNS)
         state = pc.simulate(pipeline, trees).states[0]
-        norms.append(pc.metrics(state)["owed_norm"])
+        norms.append(pc.metrics(state)["residual_norm"])
         found = re.search(r"error_feedback.residual +norm (\S+) in 4 tensors", pc.state_summary(state))
         assert found, pc.state_summary(state)
         assert float(found[1]) == pytest.approx(norms[-1], rel=0.01)

@@ -66,7 +66,13 @@ def test_plan_infers_the_shapes_of_identical_layers_only_once(every_rank):
     def count_products(layers):
         calls.clear()
         with Recorder():
-            cost = pc.plan("diloco", [(64,)] * layers, world=4, link=pc.Link("1gbit"), every_rank=every_rank)
+            cost = pc.plan(
+                "chain(diloco(500), bucketize(), average())",
+                [(64,)] * layers,
+                world=4,
+                link=pc.Link("1gbit"),
+                every_rank=every_rank,
+            )
             assert cost.peak_bytes
         return calls.count(torch.Tensor.mul)
 

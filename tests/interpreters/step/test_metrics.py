@@ -39,9 +39,9 @@ def test_metrics_are_correct_under_every_gradient_adapter(rank: int, n: int, way
         assert metrics["skipped"] == (step == 3)
         assert metrics["seconds_waited"] > 0
         residual = adapter.state()["error_feedback"]["residual"]
-        assert metrics["owed_norm"] == pytest.approx(norm(list(residual.values())))
-        assert metrics["owed_norm"] > 0
-        assert set(metrics) == {"bytes", "seconds_waited", "skipped", "owed_norm", "grad_norm"}
+        assert metrics["residual_norm"] == pytest.approx(norm(list(residual.values())))
+        assert metrics["residual_norm"] > 0
+        assert set(metrics) == {"bytes", "seconds_waited", "skipped", "residual_norm", "grad_norm"}
         if step == 3:
             assert metrics["grad_norm"] != metrics["grad_norm"], "NaN"
             continue
@@ -50,8 +50,8 @@ def test_metrics_are_correct_under_every_gradient_adapter(rank: int, n: int, way
             dist.all_reduce(grad)
         assert metrics["grad_norm"] == pytest.approx(norm(mean) / n, rel=0.02)  # int8
     cleared = pc.metrics()
-    assert {name: cleared[name] for name in ("bytes", "seconds_waited", "skipped", "owed_norm")} == dict.fromkeys(
-        ("bytes", "seconds_waited", "skipped", "owed_norm"), 0.0
+    assert {name: cleared[name] for name in ("bytes", "seconds_waited", "skipped", "residual_norm")} == dict.fromkeys(
+        ("bytes", "seconds_waited", "skipped", "residual_norm"), 0.0
     )
 
 
