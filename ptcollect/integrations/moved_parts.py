@@ -28,7 +28,7 @@ def describe_disk(handle: Attachment, found: Sequence[PartKey]) -> Disk:
     """Return the `Disk` of this rank, which has `found` these parts."""
     slot, pipeline = handle.slot, handle.pipeline
     # The state of gossip refers to a rank's neighbors, and that of a custom stage may refer to the rank.
-    is_interchangeable = pipeline.consensus and not pipeline.has_custom_class and not slot.is_distinct
+    is_interchangeable = pipeline.consensus and not pipeline._traits.has_custom_class and not slot.is_distinct
     keys = [key for key in found if (key.group, key.ranks) == (slot.group, slot.ranks)]
     return Disk(slot, handle._handle.shard, tuple(key.rank for key in keys) if is_interchangeable else ())
 

@@ -32,7 +32,7 @@ class Dispatcher(Engine):
 
     def run(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
         caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
-        may_cut = pipeline.has_custom_code and "differentiable" not in options and torch.is_grad_enabled()
+        may_cut = pipeline._traits.has_custom_code and "differentiable" not in options and torch.is_grad_enabled()
         if may_cut and not may_be_traced():
             outcome = _run_user_code(pipeline, tree, state, options, caller)
         else:

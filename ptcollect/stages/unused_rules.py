@@ -49,9 +49,9 @@ def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bo
                 partition.checked_patterns.add(pattern)
                 messages.append(_describe_unused(pattern, own_paths))
     if is_final:
-        for partition in pipeline.unchecked_partitions:
+        for partition in pipeline._traits.unchecked_partitions:
             partition.checked_patterns.update(pattern for pattern, _ in partition.cases)
-        pipeline.unchecked_partitions.clear()
+        pipeline._traits.unchecked_partitions.clear()
     for message in messages:
         warn_caller(message)
 
@@ -84,7 +84,7 @@ def _list_paths(tree: Any) -> Collection[str]:
 
 
 def _find_axes(pipeline: Any) -> set[str | None]:
-    return {stage.axis for stage in pipeline.list_senders()}
+    return {stage.axis for stage in pipeline._traits.senders}
 
 
 def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:

@@ -93,7 +93,7 @@ class Trial:
 
     def check_agreement(self, run: Simulation, step: int) -> None:
         pipeline, keepers = self.pipeline, self.pipeline._saved_keepers
-        sending = {stage.axis for stage in pipeline.list_senders()}
+        sending = {stage.axis for stage in pipeline._traits.senders}
         if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
             return  # ranks along another dim are meant to differ
         # At some steps only some leaves are averaged, and integers never are where it works on parameters.

@@ -63,7 +63,7 @@ def assert_same(original, twin):
 def test_the_copies_are_custom_and_cover_all_quantizers():
     assert {"int8", "sqrt4", "sign", "rotated"} <= set(QUANTIZERS)
     for name in STAGES:
-        assert [each.has_custom_code for each in build_twins(name)] == [False, True], name
+        assert [each._traits.has_custom_code for each in build_twins(name)] == [False, True], name
 
 
 @by_pairs(name=STAGES, cluster=CLUSTERS, mean=in_turn([pc.average, pc.all_to_all_avg, pc.ring_reduce]))

@@ -205,5 +205,5 @@ def test_unused_rule_check_runs_once_and_does_not_change_the_pipeline_hash_or_pi
     with echo_group(2):
         sync(grads)
         assert calls(lambda: sync(grads), pc.stages.unused_rules.__file__) == 0
-    assert not sync.unchecked_partitions
+    assert not sync._traits.unchecked_partitions
     assert (pickle.dumps(sync), hash(sync)) == before

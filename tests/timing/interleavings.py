@@ -15,7 +15,7 @@ from ptcollect.interpreters.planning.cluster import Cluster
 from ptcollect.interpreters.step import schedule
 from ptcollect.interpreters.step.order import Order
 from ptcollect.stages.comm import buckets, window
-from ptcollect.stages.pipeline_internals import PipelineInternals
+from ptcollect.stages.traits import Traits
 from tests.random_programs import options as programs
 from tests.random_programs.gradients import make_gradients, make_templates
 from tests.random_programs.oracle import Oracle
@@ -151,7 +151,7 @@ def run_unless_deadlocked(program, pipelines, run):
 
 def deadlocks_without_levels(program, run):
     """Return whether `run` also deadlocks if the scheduler assumes nothing about the ranks' requests."""
-    with mock.patch.object(PipelineInternals, "has_symmetric_requests", False):
+    with mock.patch.object(Traits, "has_symmetric_requests", False):
         try:
             run(program, build_pipelines(program))
         except (AssertionError, pc.PipelineError) as error:

@@ -36,7 +36,7 @@ def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str 
             "state), with state = pipeline.init(module) before the first step, or under DDP attach(pipeline, ddp, "
             "optimizer)"
         )
-    if pipeline.halves and adapter != "sync_grads":
+    if pipeline._traits.halves and adapter != "sync_grads":
         refuse_unpaired_half(adapter, pipeline)
     return pipeline
 

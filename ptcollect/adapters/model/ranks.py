@@ -57,7 +57,7 @@ def drop_shard_dims(group: Group | None, shard: str) -> Group | None:
 
 def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:
     """Return the global ranks whose tensors `pipeline` combines with this rank's, directly or through others."""
-    return find_ranks_along({stage.axis for stage in pipeline.list_senders()}, group)
+    return find_ranks_along({stage.axis for stage in pipeline._traits.senders}, group)
 
 
 def find_ranks_along(axes: Collection[str | None], group: Group | None) -> frozenset[int]:

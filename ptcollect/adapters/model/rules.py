@@ -16,7 +16,7 @@ from ptcollect.stages.unused_rules import View, check_rules, count_world
 
 def check_model_rules(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Warn about `partition` rules that match nothing in the model, unless other ranks may hold other layers."""
-    if pipeline.unchecked_partitions:
+    if pipeline._traits.unchecked_partitions:
         model = dict.fromkeys(layout.parameters) if layout.module is None else layout.module
         check_rules(pipeline, [model], _find_view(pipeline, layout, group))
 

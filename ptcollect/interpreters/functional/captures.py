@@ -54,8 +54,8 @@ def start_watch(pipeline: Pipeline, tree: Any, state: Any, params: Any) -> Captu
 
     A watch slows down every operation. So it covers the calls 1, 2, 4, 8 ..., and its verdict holds until the next.
     """
-    count = vars(pipeline)["_direct_calls"] = pipeline._direct_calls + 1
-    if count.bit_count() > 1:
+    pipeline._traits.direct_calls += 1
+    if pipeline._traits.direct_calls.bit_count() > 1:
         return None
     return CaptureWatch(adopt_containers((tree, state, params)))
 
@@ -63,8 +63,8 @@ def start_watch(pipeline: Pipeline, tree: Any, state: Any, params: Any) -> Captu
 def end_watch(pipeline: Pipeline, watch: CaptureWatch | None) -> bool:
     """Record the verdict of `watch`, and return whether the last watched call has read a captured tensor."""
     if watch is not None:
-        vars(pipeline)["_has_capture"] = bool(watch.found)
-    return pipeline._has_capture
+        pipeline._traits.has_capture = bool(watch.found)
+    return pipeline._traits.has_capture
 
 
 def refuse_derivatives(results: Any, captured: Sequence[Tensor], stage: Pipeline) -> Any:

@@ -126,7 +126,7 @@ class TracedCall:
         if self.is_dry:
             return [torch.zeros_like(tensor) for tensor in tensors]
         pipeline = self._select_pipeline()
-        with CaptureWatch(found=self.captured) if pipeline._calls_user_code else nullcontext():
+        with CaptureWatch(found=self.captured) if pipeline._traits.calls_user_code else nullcontext():
             if self.is_stacked:  # virtual ranks are one node
                 return self._perform_stacked(remove_node_levels(pipeline), tensors, params)
             return self._perform_on_rank(pipeline, tensors, params)

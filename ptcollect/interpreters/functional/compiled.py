@@ -259,7 +259,7 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
 
 
 def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Outcome:
-    may_cut = pipeline._calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
+    may_cut = pipeline._traits.calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
     watch = start_watch(pipeline, tree, state, options.get("params")) if may_cut else None
     with watch or nullcontext():
         outcome = engine.run(

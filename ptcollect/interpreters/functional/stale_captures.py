@@ -25,7 +25,7 @@ _MODULE_CONTENTS = ("_parameters", "_modules")
 
 def explain_stale_capture(pipeline: Pipeline) -> str:
     """Return an error message if a stage of `pipeline` would read an old value in the graph; otherwise ""."""
-    if not pipeline._calls_user_code:
+    if not pipeline._traits.calls_user_code:
         return ""
     objects, names = _find_reachable(pipeline)
     if in_make_fx():

@@ -141,7 +141,7 @@ def simulate(
     shape = {None: n} if axes is None else axes
     if in_transform() or has_tangent((trees, states, params, weights)):
         trees, states, params, weights = strip_derivatives((trees, states, params, weights))
-    if pipeline.unchecked_partitions:
+    if pipeline._traits.unchecked_partitions:
         check_rules(pipeline, trees, "all ranks")
     if states is None:
         with suspend_transforms():
@@ -242,7 +242,7 @@ class _Rank:
         self.rank = rank
         self.groups = {axis: members(cluster.shape, rank, axis) for axis in cluster.shape}
         self.traffic = Traffic()
-        self.checks_order = cluster.in_stream and not pipeline.has_symmetric_requests
+        self.checks_order = cluster.in_stream and not pipeline._traits.has_symmetric_requests
         self.started: defaultdict[range, int] = defaultdict(int)
         self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
         call = CallSteps(pipeline, state, endpoint, options, FOR_USER)

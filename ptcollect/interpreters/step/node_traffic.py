@@ -58,7 +58,7 @@ def measure_dense_means(
 ) -> dict[tuple[str | None, ...], float]:
     """Return the bytes that a mean of `leaves` at every step since the last round would take in, by its mesh dims."""
     steps = 1
-    may_have_local_steps = pipeline.works_on == "parameters" or pipeline.has_custom_code
+    may_have_local_steps = pipeline.works_on == "parameters" or pipeline._traits.has_custom_code
     while may_have_local_steps and steps <= context.step and pipeline.quiet(context.step - steps):
         steps += 1
     sizes = {path: leaf.nbytes for path, leaf in leaves.items()}

@@ -13,7 +13,7 @@ def choose_rules(
     pipeline: Pipeline, paths: frozenset[str], step: int, *, has_scaler: bool, is_traced: bool
 ) -> CustomCode:
     """Return the rules for a step of `pipeline`, which has custom code, on the leaves `paths`."""
-    if has_scaler or not pipeline.may_store_nan:
+    if has_scaler or not pipeline._traits.may_store_nan:
         return CustomCode(sorts_leaves=True, shows_overflow=has_scaler)
     # Only a transform in an ordinary call checks its own state for NaN.
     has_stateful_pipeline = any(isinstance(stage, Pipeline) for stage in pipeline.keepers)

@@ -116,7 +116,7 @@ def _mark_inputs(pipeline: Pipeline, tree: Leaves, context: Context) -> Leaves:
     unguarded = context.call.custom.unguarded
     if unguarded is None:
         return {}
-    if not (pipeline.wrapper.stateful and pipeline.may_store_nan):
+    if not (pipeline.wrapper.stateful and pipeline._traits.may_store_nan):
         return {}
     return mark_leaves({path: leaf for path, leaf in tree.items() if path not in unguarded})
 
