@@ -43,7 +43,6 @@ nav:
       - Limits: limits.md
       - Troubleshooting: troubleshooting.md
       - Benchmarks and predictions: benchmarks.md
-      - Upgrading: upgrading.md
   - Contribute:
       - Design: design.md
 
