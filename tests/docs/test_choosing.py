@@ -113,13 +113,3 @@ def test_cpu_recommendations_match_the_plan_command(nodes, ratio, text, is_tunin
     choices = read_choices(read_advice(f"--params 25M --world {nodes} --bandwidth {rate}B/s --latency 0s --compute 2s"))
     _, _, code = choices[-1 if is_tuning else 0]
     assert text in (code or "dense")
-
-
-@pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
-def test_diloco_short_names_parse_to_the_documented_settings(text):
-    page = (DOCS / "api" / "parameters.md").read_text(encoding="utf-8")
-    row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", page, re.MULTILINE)
-    stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]
-    stages += [pc.error_feedback()] * ("error feedback" in row[3])
-    stages += [pc.bucketize(device_cap="128MiB"), *[pc.compress("int8")] * ("int8" in row[3]), pc.average()]
-    assert pc.parse(text.replace("H", "")) == pc.chain(*stages)

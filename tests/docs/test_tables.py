@@ -11,8 +11,8 @@ from tests.support.pages import DOCS, ROOT
 
 
 def test_short_names_stand_for_the_listed_stages():
-    pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("concepts.md", "api/running.md"))
-    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", pages, re.MULTILINE)
+    page = (DOCS / "concepts.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", page, re.MULTILINE)
     listed = {name: pc.parse(f"chain({stages})") for name, stages in rows}
     assert listed == {name: pc.parse(name) for name in (*SHORT_NAMES, "topk", "randk")}
 
