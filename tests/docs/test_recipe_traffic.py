@@ -244,6 +244,6 @@ def test_the_first_loss_of_dpo_is_ln_2_unless_the_weights_are_compressed(rank, n
     assert max(errors) < 1e-6 if has_exact_weights else min(errors) > 1e-2
 
 
-@pytest.mark.parametrize("page", ["docs/jobs.md", "docs/meshes.md"])
-def test_a_page_that_offers_compressed_weights_excludes_preference_training(page):
-    assert re.search(r"not (use `weights=` )?for preference or RL training", (ROOT / page).read_text(encoding="utf-8"))
+def test_the_page_that_offers_compressed_weights_excludes_preference_training():
+    page = (ROOT / "docs" / "meshes.md").read_text(encoding="utf-8")
+    assert "not use `weights=` for preference or RL training" in page

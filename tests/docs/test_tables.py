@@ -27,7 +27,7 @@ def test_documented_gossip_steps_to_consensus_match_the_computed_values():
 
 
 def test_documented_errors_of_the_reducers_match_a_simulation():
-    page = (DOCS / "compression.md").read_text(encoding="utf-8")
+    page = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
     rows = re.findall(r'^\| `"(\w+)"` \| (\d+) \| (\d+) % \| (\d+) % \|$', page, re.MULTILINE)
     assert rows
     for codec, ranks, *percentages in rows:

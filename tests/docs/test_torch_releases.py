@@ -19,7 +19,7 @@ def list_releases(text):
 
 def test_the_limits_page_names_the_releases_that_doctor_knows():
     page = (DOCS / "limits.md").read_text(encoding="utf-8")
-    ((whole, parts),) = re.findall(r"The whole test suite has run on torch (.*), and parts of it on (.*)\.", page)
+    ((whole, parts),) = re.findall(r"\| torch \| (.*) \| The whole test suite \|\n\| \| (.*) \| Parts of it \|", page)
     assert list_releases(whole) == set(TESTED)
     assert list_releases(parts) - set(TESTED) == set(PARTLY_TESTED)
     assert f"torch=={PARTLY_TESTED[0]}.0" in (ROOT / "requirements-oldest.txt").read_text(encoding="utf-8")
