@@ -2,7 +2,6 @@
 
 import copy
 import math
-import re
 from contextlib import ExitStack, contextmanager, nullcontext
 
 import pytest
