@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.padding import Padding
+from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import copy_each, join_chunks
 from ptcollect.kernels.pool import allocate
@@ -31,7 +32,14 @@ def join_rows(leaves: Sequence[Tensor], count: int) -> Tensor:
     first = leaves[0]
     if len(leaves) == 1 and first.shape[0] % count == 0:
         return first.reshape(count, -1)
+    if is_capturing():  # torch's kernel reads a table in pinned memory, which older releases free before a replay
+        return torch.cat([_pad_to_shards(leaf, count) for leaf in leaves], 1)
     return join_chunks(leaves, count)
+
+
+def _pad_to_shards(leaf: Tensor, count: int) -> Tensor:
+    (width,) = list_widths([leaf], count)
+    return torch.cat([leaf.reshape(-1), leaf.new_zeros(count * width - leaf.numel())]).view(count, width)
 
 
 def join_padded(leaves: Sequence[Tensor], count: int, padding: Padding) -> Tensor:

@@ -126,6 +126,21 @@ def test_replaying_a_stateless_call_on_one_tensor_equals_calling_it(codec, is_we
     run_on_gpus(2, check_call, codec=codec, is_weighted=is_weighted)
 
 
+def check_halves(rank, n):
+    leaves = [torch.zeros(rows, 4, device="cuda") for rows in (5, 8)]
+    call = partial(pc.chain(pc.bucketize(), pc.reduce_scatter(), pc.gather_shards()), leaves)
+    call()
+    graph, means = capture_graph(call)
+    for leaf in leaves:
+        leaf.fill_(1 + 2 * rank)
+    graph.replay()
+    assert [mean.unique().tolist() for mean in means] == [[2], [2]]
+
+
+def test_both_halves_of_a_mean_can_be_captured():
+    run_on_gpus(2, check_halves, environment=EAGER)
+
+
 def build_step(program, pipeline, x):
     """Return a new model, and a function that trains it on `x` for one step."""
     if program == "call":
