@@ -1,16 +1,42 @@
-"""Pickling a communication hook: leaving out options that cannot be saved, and reading earlier releases' pickles."""
+"""The stored format of a pickled communication hook: its counters as plain values, and the options it can keep."""
 
 from __future__ import annotations
 
+import dataclasses
+import math
 import pickle
+from dataclasses import asdict
 from typing import Any
 
 import torch.distributed as dist
 
-from ptcollect.adapters.handle import Handle
-from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.options import RunOptions
+from ptcollect.interpreters.step.meter import Meter
+from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.interpreters.step.usage import Usage
+
+HOOK_FORMAT = 7
+"""The format of `DDPHook.__getstate__`. Up to format 6, a pickle held the hook's attributes, and no number."""
+
+_COUNTERS = (
+    "seconds_waited",
+    "seconds_exposed",
+    "skipped",
+    "measured",
+    "bytes_between_nodes",
+    "dense_bytes",
+    "dense_bytes_between_nodes",
+)
+
+
+def check_hook_format(version: int) -> None:
+    """Raise a PipelineError if a newer release has pickled the hook."""
+    if version > HOOK_FORMAT:
+        raise PipelineError(
+            f"the pickled DDP hook has format {version}, and this release of ptcollect reads formats 0 to "
+            f"{HOOK_FORMAT}; upgrade ptcollect to load it"
+        )
 
 
 def drop_unpicklable(given: RunOptions) -> tuple[dict[str, Any], list[str]]:
@@ -20,23 +46,61 @@ def drop_unpicklable(given: RunOptions) -> tuple[dict[str, Any], list[str]]:
     return options | dict.fromkeys(unsaved), unsaved
 
 
-def upgrade_attributes(saved: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a pickled hook of any release, in the form that this release pickles."""
-    attributes = dict(saved)
-    attributes.setdefault("_state", attributes.pop("state", None))
-    if "_meter" not in saved:
-        attributes |= vars(Handle(saved["pipeline"], saved["_options"]))
-        attributes |= {"_unsaved": [], "_expected": None}
+def save_meter(meter: Meter) -> dict[str, Any]:
+    """Return the counters of `meter` as plain values."""
+    return {name: getattr(meter, name) for name in _COUNTERS} | {"traffic": asdict(meter.traffic)}
+
+
+def load_meter(saved: dict[str, Any]) -> Meter:
+    """Undo `save_meter`. A counter that `saved` lacks is zero."""
+    counters = {name: saved[name] for name in _COUNTERS if name in saved}
+    return Meter(Traffic(**saved["traffic"]), **counters)
+
+
+def save_usage(usage: Usage) -> dict[str, list[str]]:
+    """Return `usage` as plain values."""
+    return {"paths": sorted(usage.paths), "sparse": sorted(usage.sparse), "doubts": sorted(usage.doubts)}
+
+
+def load_usage(saved: dict[str, list[str]]) -> Usage:
+    """Undo `save_usage`."""
+    return Usage(frozenset(saved["paths"]), frozenset(saved["sparse"]), frozenset(saved["doubts"]))
+
+
+def migrate_hook(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Convert the `attributes` of a hook that was pickled in format 6 or earlier to format 7."""
+    names = attributes["_names"]
     # Until 0.8, the options included the meter and other facts that now belong to the `Caller`.
-    options = attributes["_options"]
-    attributes["_options"] = {name: options[name] for name in options if name in RunOptions.__annotations__}
-    attributes.setdefault("_has_group", attributes["_options"]["group"] is not None)
-    if not attributes.get("drift"):
-        attributes["drift"] = DriftCheck()
-    if not attributes.get("_expected"):
-        names = attributes["_names"] or {}
-        attributes["_expected"] = Usage(frozenset(names.values()))
-    return attributes
+    options = {name: value for name, value in attributes["_options"].items() if name in RunOptions.__annotations__}
+    paths, sparse, doubts = attributes.get("_expected") or ((names or {}).values(), (), ())
+    return {
+        "format": 7,
+        "pipeline": attributes["pipeline"],
+        "params": None if names is None else {name: param for param, name in names.items()},
+        "options": options,
+        "unsaved": attributes.get("_unsaved", []),
+        "has_group": attributes.get("_has_group", options["group"] is not None),
+        "certain": attributes["_certain"],
+        "span_keepers": list(attributes.get("_span_keepers", ())),
+        "state": attributes.get("_state", attributes.get("state")),
+        "steps": attributes.get("steps", 0),
+        "meter": _migrate_meter(attributes.get("_meter")),
+        "drift": _migrate_drift(attributes.get("drift")),
+        "expected": {"paths": sorted(paths), "sparse": sorted(sparse), "doubts": sorted(doubts)},
+    }
+
+
+def _migrate_meter(meter: Any) -> dict[str, Any]:
+    if meter is None:
+        return {"traffic": {}}
+    counters = vars(meter) | {"traffic": dataclasses.asdict(meter.traffic)}
+    if meter.traffic.bytes:  # these totals were not saved, and would cover fewer steps than the others
+        counters |= dict.fromkeys(("seconds_exposed", "bytes_between_nodes", "dense_bytes"), math.nan)
+    return counters
+
+
+def _migrate_drift(drift: Any) -> dict[str, Any]:
+    return {name.lstrip("_"): value for name, value in vars(drift).items()} if drift else {}
 
 
 def _can_pickle(value: object) -> bool:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from torch import Tensor
 
@@ -29,15 +27,6 @@ class Meter:
     dense_bytes_between_nodes: float = 0.0
     is_captured: bool = False
     """Whether a CUDA graph has captured one of the calls. Its replays are not counted."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Return the counters that belong to the stored format of a pickled hook."""
-        return {name: vars(self)[name] for name in ("traffic", "seconds_waited", "skipped", "measured")}
-
-    def __setstate__(self, counters: dict[str, Any]) -> None:
-        vars(self).update(counters)
-        if self.traffic.bytes:  # the other totals would cover fewer steps
-            self.seconds_exposed = self.bytes_between_nodes = self.dense_bytes = math.nan
 
 
 lock = threading.RLock()
