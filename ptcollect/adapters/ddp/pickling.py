@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-import math
 import pickle
 from dataclasses import asdict
 from typing import Any
@@ -65,42 +63,6 @@ def save_usage(usage: Usage) -> dict[str, list[str]]:
 def load_usage(saved: dict[str, list[str]]) -> Usage:
     """Undo `save_usage`."""
     return Usage(frozenset(saved["paths"]), frozenset(saved["sparse"]), frozenset(saved["doubts"]))
-
-
-def migrate_hook(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Convert the `attributes` of a hook that was pickled in format 6 or earlier to format 7."""
-    names = attributes["_names"]
-    # Until 0.8, the options included the meter and other facts that now belong to the `Caller`.
-    options = {name: value for name, value in attributes["_options"].items() if name in RunOptions.__annotations__}
-    paths, sparse, doubts = attributes.get("_expected") or ((names or {}).values(), (), ())
-    return {
-        "format": 7,
-        "pipeline": attributes["pipeline"],
-        "params": None if names is None else {name: param for param, name in names.items()},
-        "options": options,
-        "unsaved": attributes.get("_unsaved", []),
-        "has_group": attributes.get("_has_group", options["group"] is not None),
-        "certain": attributes["_certain"],
-        "span_keepers": list(attributes.get("_span_keepers", ())),
-        "state": attributes.get("_state", attributes.get("state")),
-        "steps": attributes.get("steps", 0),
-        "meter": _migrate_meter(attributes.get("_meter")),
-        "drift": _migrate_drift(attributes.get("drift")),
-        "expected": {"paths": sorted(paths), "sparse": sorted(sparse), "doubts": sorted(doubts)},
-    }
-
-
-def _migrate_meter(meter: Any) -> dict[str, Any]:
-    if meter is None:
-        return {"traffic": {}}
-    counters = vars(meter) | {"traffic": dataclasses.asdict(meter.traffic)}
-    if meter.traffic.bytes:  # these totals were not saved, and would cover fewer steps than the others
-        counters |= dict.fromkeys(("seconds_exposed", "bytes_between_nodes", "dense_bytes"), math.nan)
-    return counters
-
-
-def _migrate_drift(drift: Any) -> dict[str, Any]:
-    return {name.lstrip("_"): value for name, value in vars(drift).items()} if drift else {}
 
 
 def _can_pickle(value: object) -> bool:

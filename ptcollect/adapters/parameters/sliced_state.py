@@ -12,7 +12,6 @@ from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import list_shards, read_shard
 from ptcollect.foundation.state.layout import State, key_stage_states, nest_entries, order_stage_states
-from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.state.slices import (
     Assembled,
     Keys,
@@ -25,6 +24,7 @@ from ptcollect.foundation.state.slices import (
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.interpreters.step.resume import resolve_rank_state
+from ptcollect.migrations.states import migrate_stages
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
 from ptcollect.transforms.bucketize import bucketize

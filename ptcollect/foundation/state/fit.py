@@ -18,8 +18,8 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_little_range, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import Keepers, StageStates, State, merge_of
-from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.state.spans import Spans
+from ptcollect.migrations.states import migrate_stages
 
 Kind: TypeAlias = "tuple[torch.Size, torch.dtype, torch.device]"
 """The shape, dtype and device of a tensor."""

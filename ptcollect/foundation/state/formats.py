@@ -26,7 +26,7 @@ FORMAT = 6
 the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), 3 has only residuals of
 whole leaves under FSDP2 (see `partial.py`), 4 has them under DDP (see `spans.py`), with DiLoCo's whole state, and 5 has
 no origin in the state of `rounds` (see `elastic/identity.py`), no id of the save in a framework's parts, and no
-samples of the weights in its replicas."""
+samples of the weights in its replicas. Format 7 changed only pickles (see `adapters/ddp/pickling.py`)."""
 
 ANY = -1
 """The ``"rank"`` of a state that every rank accepts, such as the initial one, or its ``"ranks"`` at any world size.

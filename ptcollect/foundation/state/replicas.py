@@ -23,9 +23,7 @@ from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots
 from ptcollect.foundation.state.formats import list_shards, open_checkpoint, read_common
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot, list_filled, name_slot
-
-LONG_AGO = -(1 << 30)
-"""In ``"last_trained"``: the parameter has been trained, and has gone through a round since."""
+from ptcollect.migrations.checkpoints import migrate_replica
 
 _KEY = "replica"
 
@@ -57,7 +55,7 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = Tr
     shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
 
     def read(rank: int) -> State:
-        return _migrate(shared or read_slot(saved, rank)[_KEY])
+        return migrate_replica(shared or read_slot(saved, rank)[_KEY])
 
     own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
     if is_from_first_rank(saved, own):
@@ -108,21 +106,3 @@ def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> Sta
 def is_dtensor_mark(value: object) -> bool:
     """Return whether `value` is from `mark_dtensor`."""
     return isinstance(value, dict) and value.keys() == {"dtensor", "like", "layout"}
-
-
-def _migrate(replica: State) -> State:
-    """Return a replica in the current layout. Format 2 held each optimizer's state dict in torch's layout only."""
-    last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
-    optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
-    return {"new": []} | replica | {"last_trained": last_trained, "optimizers": optimizers}
-
-
-def _migrate_optimizer(saved: State) -> State:
-    state = {index: dict(entries) for index, entries in saved["state"].items()}
-    for index, key in saved["sharded"]:
-        state[index][key] = mark_dtensor(state[index][key], index)
-    return {
-        "state_dict": {key: value for key, value in saved.items() if key != "sharded"} | {"state": state},
-        "sizes": [len(group["params"]) for group in saved["param_groups"]],
-        "in_use": True,
-    }

@@ -13,6 +13,7 @@ from ptcollect.foundation.leaves.dtypes import match_strides, select_floating, w
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import Merge, StageStates, State
 from ptcollect.foundation.value import whole_number
+from ptcollect.migrations.diloco import migrate_diloco
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.prefetch import run_or_collect
@@ -20,7 +21,6 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
 from ptcollect.stages.stage_internals import Input, Sent
 from ptcollect.stages.transform import Transform
-from ptcollect.transforms.parameters.migration import migrate_diloco
 from ptcollect.transforms.parameters.outer import DEFAULT, begin_outer, check_outer, step_outer
 from ptcollect.transforms.parameters.pooled import copy_as, subtract
 

@@ -135,21 +135,6 @@ def begin_outer(outer: Any, params: Leaves) -> State:
     return _by_leaf(_convert_to_dicts(_get_init_and_update(outer)[0](dict(params))), params)
 
 
-def migrate_outer(outer: Any, saved: State, params: Leaves) -> State:
-    """Convert the outer optimizer's `saved` state from checkpoint format 0 to entries keyed by leaf path.
-
-    If an optimizer's state was not a dict, format 0 stored its tensors by index.
-    """
-    initial = _get_init_and_update(outer)[0](dict(params))
-    if _is_data(initial):
-        return _by_leaf(saved, params)
-    structure = optree.tree_structure(initial, namespace="torchopt")
-    keys = [str(index) for index in range(structure.num_leaves)]
-    if saved.keys() != set(keys):
-        return saved  # another optimizer's state, which the check that follows reports
-    return _by_leaf(_convert_to_dicts(structure.unflatten(saved[key] for key in keys)), params)
-
-
 def step_outer(
     outer: Any, gradients: Leaves, state: State, params: Leaves, donated: Collection[str]
 ) -> tuple[Leaves, State, Leaves]:

@@ -12,11 +12,11 @@ from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import below_one
+from ptcollect.migrations.diloco import STEPPED
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import check_rounds
 from ptcollect.transforms.parameters.diloco import InnerCall, OuterRounds, choose_keys, compute_messages
-from ptcollect.transforms.parameters.migration import STEPPED
 from ptcollect.transforms.parameters.outer import DEFAULT, check_outer
 
 

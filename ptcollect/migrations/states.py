@@ -1,16 +1,18 @@
 """Converts state that an earlier release saved to the current layout.
 
 A rank state has no version, so migrations go by structure: they run when a state does not fit, and leave a current
-one unchanged. Paths are migrated here; each stage migrates its own entries in `Stage.migrate`.
+one unchanged. `migrate_stages` converts the paths, and then calls each `Stage.migrate`. Those of the built-in stages
+call the functions here and in `diloco.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from ptcollect.foundation.leaves.modules import without_wrappers
-from ptcollect.foundation.state.layout import Keepers, StageStates
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import Keepers, StageStates, State
 from ptcollect.foundation.state.partial import complete_residuals
 
 
@@ -45,3 +47,33 @@ def _find_path(name: str, paths: Collection[str]) -> str:
     parts = path.split(".")
     candidates = (".".join(parts[:i] + parts[i + 1 :]) for i, part in enumerate(parts) if part == "module")
     return next((candidate for candidate in candidates if candidate in paths), path)
+
+
+def migrate_error_feedback(saved: State, expected: State) -> State:
+    """Add the topology of the gossip estimates, which format 0 did not record."""
+    if "estimate" in saved and "gossip" in expected:
+        return {"gossip": expected["gossip"], **saved}
+    return saved
+
+
+def migrate_push_sum(saved: State) -> State:
+    """Add a divisor for each leaf. Format 0 divided every numerator by the latest weight."""
+    if saved.keys() == {"numerator", "weight"}:
+        return {**saved, "divisor": dict.fromkeys(saved["numerator"], saved["weight"])}
+    return saved
+
+
+def migrate_low_rank(saved: State, expected: State, draw_bases: Callable[[Leaves], Leaves]) -> State:
+    """Reinitialize the bases of stacked matrices in a state that was saved in format 0 or 1.
+
+    Those formats had one basis for a whole stack, or none. A basis is only a warm start, so it can be redrawn.
+    """
+    old = saved.get("basis")
+    if not isinstance(old, dict):
+        return saved
+    stacks = {
+        path: like
+        for path, like in expected["basis"].items()
+        if like.dim() == 3 and (path not in old or old[path].dim() == 2)
+    }
+    return {**saved, "basis": old | draw_bases(stacks)} if stacks else saved

@@ -1,0 +1,145 @@
+"""Reads the pickles of earlier releases, which name classes by their modules and hold their attributes."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import pkgutil
+import sys
+import types
+from typing import Any
+
+import torch
+
+from ptcollect.codecs.cast import Cast, Saturating
+from ptcollect.foundation.options import RunOptions
+from ptcollect.foundation.value import is_own_code
+from ptcollect.reducers.factory import Reducer
+from ptcollect.stages.partition import Partition
+from ptcollect.stages.piecewise import Piecewise
+from ptcollect.topologies.graph import matrix
+from ptcollect.transforms.parameters.local_sgd import LocalSgd
+
+_MOVED = {
+    # Pipelines of 0.1
+    "chain:Chain": "stages.chain:Chain",
+    "chain:Prefix": "stages.chain:Prefix",
+    "codecs.sign:_Sign": "codecs.sign:Sign",
+    "maps:_ClipByGlobalNorm": "stages.global_norm:ClipByGlobalNorm",
+    "maps:_ClipByValue": "stages.maps:_ClipByValue",
+    "maps:_Scale": "stages.maps:_Scale",
+    "maps:_Stateless": "stages.maps:_Stateless",
+    "parameters.diloco:DiLoCo": "transforms.parameters.diloco:DiLoCo",
+    "parameters.local_sgd:LocalSgd": "transforms.parameters.local_sgd:LocalSgd",
+    "parameters.local_sgd:PostLocalSgd": "transforms.parameters.local_sgd:LocalSgd",
+    "parameters.outer:Nesterov": "transforms.parameters.outer:Nesterov",
+    "parameters.outer:Sgd": "transforms.parameters.outer:Sgd",
+    "parameters.streaming_diloco:StreamingDiLoCo": "transforms.parameters.streaming_diloco:StreamingDiLoCo",
+    "partition:Partition": "stages.partition:Partition",
+    "piecewise:Piecewise": "stages.piecewise:Piecewise",
+    "pipeline:Wrapped": "stages.transform:Wrapped",
+    "reducers.reducer:Reducer": "reducers.factory:Reducer",
+    "topologies.topology:Part": "migrations.pickles:_Unused",
+    "topologies.topology:Turn": "migrations.pickles:_Unused",
+    # Links of 0.1 to 0.3
+    "planning.link:Link": "interpreters.planning.link:Link",
+    "planning.link:TwoLevel": "interpreters.planning.link:TwoLevel",
+    # Whole models with a hook or a handle
+    "adapters.ddp:DDPHook": "adapters.ddp.hook:DDPHook",
+    "adapters.ddp.inputs:_inspect_inputs": "adapters.watch.ddp_inputs:_inspect_inputs",
+    "adapters.ddp_control:_clear_flags": "adapters.ddp.control:_clear_flags",
+    "adapters.ddp_control:_restore_flags": "adapters.ddp.control:_restore_flags",
+    "adapters.drift:DriftCheck": "adapters.watch.drift:DriftCheck",
+    "adapters.overlap:Overlap": "adapters.plain.overlap_handle:Overlap",
+    "adapters.overlap_handle:Overlap": "adapters.plain.overlap_handle:Overlap",
+    "adapters.parameters.skipped_steps:_report_forward": "migrations.pickles:_ignore",
+    "adapters.watch.empty_passes:EmptyPassCheck": "migrations.pickles:_ignore",
+    "foundation.deprecated:ignore_forward": "migrations.pickles:_ignore",
+    "interpreters.step.metrics:Meter": "interpreters.step.meter:Meter",
+    "step.metrics:Meter": "interpreters.step.meter:Meter",
+    "step.traffic:Traffic": "interpreters.step.traffic:Traffic",
+    "step.usage:Usage": "interpreters.step.usage:Usage",
+}
+"""A name in stored pickles -> today's class or function, both within the package.
+
+A move needs a row only if a stored pickle names the old module; the fixtures then fail.
+"""
+_RENAMED_FIELDS: dict[type, tuple[str, str]] = {
+    Partition: ("rules", "cases"),
+    Piecewise: ("pieces", "cases"),
+    matrix: ("rows", "weights"),
+}
+
+
+def register_moved_names() -> None:
+    """Let `pickle` find today's classes and functions under their stored names."""
+    for stored, current in _MOVED.items():
+        path, name = f"ptcollect.{stored}".split(":")
+        module = sys.modules.setdefault(path, types.ModuleType(path))
+        setattr(module, name, pkgutil.resolve_name(f"ptcollect.{current}"))
+
+
+class _Unused:
+    """Stands in for a cached value in an old pickle, which `restore_fields` drops."""
+
+    def __init__(self, *_: object) -> None:
+        pass
+
+
+def _ignore(*_: object) -> None:
+    """Stand in for a forward hook or a check that an old pickle of a model holds."""
+
+
+def restore_fields(value: Any, saved: dict[str, Any]) -> None:
+    """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
+    kind, saved = type(value), dict(saved)
+    if not is_own_code(kind):  # a user's subclass
+        vars(value).update(saved)
+        return
+    if kind in _RENAMED_FIELDS:
+        old, new = _RENAMED_FIELDS[kind]
+        saved.setdefault(new, saved.get(old))
+    if kind is LocalSgd:
+        saved.setdefault("dense", 0)
+    if kind is Reducer:
+        saved["options"] = tuple((saved["factory"].defaults | dict(saved["options"])).items())
+    if saved.get("values") == Cast(torch.float32):  # the default of topk and randk
+        saved["values"] = Saturating(torch.float32)
+    names = {field.name for field in dataclasses.fields(value) if field.init}
+    kind.__init__(value, **{name: saved[name] for name in names & saved.keys()})
+
+
+def migrate_hook(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Convert the `attributes` of a hook that was pickled in format 6 or earlier to format 7."""
+    names = attributes["_names"]
+    # Until 0.8, the options included the meter and other facts that now belong to the `Caller`.
+    options = {name: value for name, value in attributes["_options"].items() if name in RunOptions.__annotations__}
+    paths, sparse, doubts = attributes.get("_expected") or ((names or {}).values(), (), ())
+    return {
+        "format": 7,
+        "pipeline": attributes["pipeline"],
+        "params": None if names is None else {name: param for param, name in names.items()},
+        "options": options,
+        "unsaved": attributes.get("_unsaved", []),
+        "has_group": attributes.get("_has_group", options["group"] is not None),
+        "certain": attributes["_certain"],
+        "span_keepers": list(attributes.get("_span_keepers", ())),
+        "state": attributes.get("_state", attributes.get("state")),
+        "steps": attributes.get("steps", 0),
+        "meter": _migrate_meter(attributes.get("_meter")),
+        "drift": _migrate_drift(attributes.get("drift")),
+        "expected": {"paths": sorted(paths), "sparse": sorted(sparse), "doubts": sorted(doubts)},
+    }
+
+
+def _migrate_meter(meter: Any) -> dict[str, Any]:
+    if meter is None:
+        return {"traffic": {}}
+    counters: dict[str, Any] = vars(meter) | {"traffic": dataclasses.asdict(meter.traffic)}
+    if meter.traffic.bytes:  # these totals were not saved, and would cover fewer steps than the others
+        counters |= dict.fromkeys(("seconds_exposed", "bytes_between_nodes", "dense_bytes"), math.nan)
+    return counters
+
+
+def _migrate_drift(drift: Any) -> dict[str, Any]:
+    return {name.lstrip("_"): value for name, value in vars(drift).items()} if drift else {}
