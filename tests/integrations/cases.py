@@ -18,11 +18,12 @@ PIPELINES = {"int8": "int8", "diloco": "recipes.diloco(3)"}
 TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generator().manual_seed(1)).split([24, 8])
 
 
-def cases(ranks=2, *, shared_memory=True, **options):
+def cases(ranks=2, *, shared_memory=True, after=None, **options):
     """Return a decorator that parametrizes a `check_*` function and sets its world size to `ranks`.
 
     Each keyword in `options` lists the values of one argument. The values are combined into cases as for the `on_ranks`
     test marker, and each case runs as ``check(folder, **case)``. Without `shared_memory`, all traffic uses sockets.
+    `after` names the case whose folder this one reads, with ``{option}`` for each value. It always runs too.
     """
 
     def mark(check):
@@ -30,6 +31,7 @@ def cases(ranks=2, *, shared_memory=True, **options):
             {name: value for name, (_, value) in zip(options, each, strict=True)} for each in combine_options(options)
         ]
         check.ranks, check.shared_memory, check.combinations = ranks, shared_memory, combinations
+        check.after = after
         return check
 
     return mark

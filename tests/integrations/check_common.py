@@ -163,7 +163,7 @@ def check_a_single_device_run_resumes_exactly(setup, folder):
     assert_resumes(setup, DILOCO, folder / "parameters")
 
 
-@cases(1, setup=FRAMEWORKS)
+@cases(1, after="common.diloco_resumes_when_one_rank_skips_a_step,setup={setup}", setup=FRAMEWORKS)
 def check_one_device_resumes_from_a_two_rank_checkpoint(setup, folder):
     saved = folder.with_name(f"common.diloco_resumes_when_one_rank_skips_a_step,setup={setup}") / "whole"
     assert train(setup, Job(DILOCO, folder, saved, scaler=True)).handle.state["step"] == 8

@@ -53,12 +53,12 @@ def assert_resuming_preserves_the_mean(folder, pipeline):
     assert pipeline == "int8" or is_replicated(values[0])
 
 
-@cases(4, pipeline=PIPELINES)
+@cases(4, after="trainer_resuming.two_ranks_save,pipeline={pipeline}", pipeline=PIPELINES)
 def check_more_ranks_preserve_the_mean(folder, pipeline):
     assert_resuming_preserves_the_mean(folder, pipeline)
 
 
-@cases(1, pipeline=PIPELINES)
+@cases(1, after="trainer_resuming.two_ranks_save,pipeline={pipeline}", pipeline=PIPELINES)
 def check_fewer_ranks_preserve_the_mean(folder, pipeline):
     assert_resuming_preserves_the_mean(folder, pipeline)
 

@@ -1,16 +1,18 @@
 """The integrations in the real frameworks, on several ranks and in one process.
 
 Importing the frameworks takes seconds and changes global state. So one subprocess imports them, forks the ranks and
-runs every `check_*` function of the `check_*.py` files; the test reports the outcomes. To run only some:
+runs the selected cases of the `check_*` functions in the `check_*.py` files; each test reports one case's outcome.
 
-    python -m tests.integrations.test_frameworks EMPTY_FOLDER [REGEX]
+Collection reads the cases' names from case_names.txt, so that it imports no framework. After you add, rename or delete
+a case, rewrite that file:
+
+    python -m tests.integrations.test_frameworks
 """
 
 import gc
 import importlib
 import multiprocessing
 import os
-import re
 import subprocess
 import sys
 import traceback
@@ -29,12 +31,17 @@ from tests.support.platforms import IS_LINUX, LOOPBACK, require_fork
 
 WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
-FAILURES = "failures.txt"
-QUICK_CASES = "dense_equals_plain_ddp|checkpoints_of_every_release"
+NAMES_FILE = Path(__file__).with_name("case_names.txt")
+NAMES = NAMES_FILE.read_text(encoding="utf-8").splitlines()
+QUICK_CHECKS = ("common.dense_equals_plain_ddp,", "common.checkpoints_of_every_release_continue,")
+SELECTED, FOUND = "selected.txt", "found.txt"
+"""The files in which the subprocess gets the names of the cases to run, and returns those of all cases."""
+
+pytestmark = pytest.mark.timeout(1200)  # the first test waits for all selected cases
 
 
-def find_cases(pattern):
-    """Return ``{case name: (world size, check function, options)}`` for the cases that match `pattern`."""
+def find_cases():
+    """Return ``{case name: (world size, check function, options)}`` for all cases. This imports the frameworks."""
     found = {}
     for file in sorted(Path(__file__).parent.glob("check_*.py")):
         module = importlib.import_module(f"tests.integrations.{file.stem}")
@@ -43,9 +50,20 @@ def find_cases(pattern):
                 title = f"{file.stem.removeprefix('check_')}.{name.removeprefix('check_')}"
                 title += "".join(f",{key}={value}" for key, value in options.items())
                 found[title] = getattr(check, "ranks", 2), check, options
-    if not IS_LINUX:  # only Linux counts the bytes of a socket
-        found = {name: case for name, case in found.items() if not name.startswith("traffic.")}
-    return {name: case for name, case in found.items() if re.search(pattern, name)}
+    return found
+
+
+def select_cases(cases, names):
+    """Return the `cases` that have one of `names`, and those whose folders they read."""
+    wanted = set(names) & cases.keys()
+    for _, check, options in [cases[name] for name in wanted]:
+        if after := getattr(check, "after", None):
+            wanted.add(after.format(**options))
+    return {name: case for name, case in cases.items() if name in wanted}
+
+
+def write_names(path, names):
+    path.write_text("".join(f"{name}\n" for name in names), encoding="utf-8")
 
 
 def run_rank(index, size, folder, cases):
@@ -90,15 +108,16 @@ def run_cases(size, folder, cases):
         cases = left if len(left) < len(cases) else {}
 
 
-def main(folder, pattern=""):
+def main(folder):
     os.environ.update(GLOO_SOCKET_IFNAME=LOOPBACK, HF_HUB_OFFLINE="1")
     gc.set_threshold(50_000)
     for name in ("accelerate", "lightning", "transformers"):
         assert name == "transformers" or name not in sys.modules
         getattr(pc.integrations, name)
-    folder, cases = Path(folder).resolve(), find_cases(pattern)
-    assert {size for size, _, _ in cases.values()} <= set(WORLD_SIZES)
-    folder.mkdir(exist_ok=True)
+    found = find_cases()
+    write_names(folder / FOUND, found)
+    cases = select_cases(found, (folder / SELECTED).read_text(encoding="utf-8").splitlines())
+    assert {size for size, _, _ in found.values()} <= set(WORLD_SIZES)
     gc.freeze()  # the frameworks collect garbage often
     for size in WORLD_SIZES:
         selected = {name: case for name, case in cases.items() if case[0] == size}
@@ -106,21 +125,52 @@ def main(folder, pattern=""):
         run_cases(size, folder, {name: case for name, case in selected.items() if name not in on_sockets})
         with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0"):  # a group keeps the transport that it began with
             run_cases(size, folder, on_sockets)
-    files = [folder / f"{name}.{index}" for name, (size, _, _) in cases.items() for index in range(size)]
-    texts = {file.name: file.read_text() if file.exists() else "did not start" for file in files}
-    failures = [f"--- {name}\n{text}" for name, text in texts.items() if text != "passed"]
-    (folder / FAILURES).write_text("\n".join(failures))
-    print(f"{len(cases)} cases, with {len(failures)} failures on their ranks; see {folder / FAILURES}")
+    for name, (size, _, _) in cases.items():
+        for outcome in (folder / f"{name}.{index}" for index in range(size)):
+            if not outcome.exists():
+                outcome.write_text("did not start")
 
 
-@pytest.mark.timeout(1200)  # it runs about 270 cases
-def test_all_trainer_lightning_and_accelerate_checks_pass(tmp_path, pytestconfig):
+def can_run(name):
+    return IS_LINUX or not name.startswith("traffic.")  # only Linux counts the bytes of a socket
+
+
+@pytest.fixture(scope="module")
+def outcomes(request, tmp_path_factory):
+    """Run the cases that this session has selected, and return the folder with a file for each case and rank."""
     require_fork()
-    pattern = QUICK_CASES if pytestconfig.getoption("selection") else ""
-    subprocess.run([sys.executable, "-m", __name__, tmp_path, pattern], cwd=ROOT, check=True)
-    if failures := (tmp_path / FAILURES).read_text():
-        pytest.fail(failures, pytrace=False)
+    folder = tmp_path_factory.mktemp("frameworks")
+    items = [item for item in request.session.items if item.path == request.path]
+    write_names(folder / SELECTED, [item.callspec.params["name"] for item in items if hasattr(item, "callspec")])
+    subprocess.run([sys.executable, "-m", __name__, folder], cwd=ROOT, check=True)
+    return folder
+
+
+def assert_passed(outcomes, name):
+    files = [outcomes / f"{name}.{index}" for index in range(max(WORLD_SIZES))]
+    texts = {index: file.read_text() for index, file in enumerate(files) if file.exists()}
+    assert texts, f"there is no such case; rewrite {NAMES_FILE.name}"
+    if failures := [f"--- rank {index}\n{text}" for index, text in texts.items() if text != "passed"]:
+        pytest.fail("\n".join(failures), pytrace=False)
+
+
+def test_the_file_of_names_lists_every_case(outcomes):
+    found = (outcomes / FOUND).read_text(encoding="utf-8").splitlines()
+    assert sorted(found) == sorted(NAMES), f"run python -m {__name__}"
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name.startswith(QUICK_CHECKS)])
+def test_quick_case(outcomes, name):
+    assert_passed(outcomes, name)
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if can_run(name) and not name.startswith(QUICK_CHECKS)])
+def test_case(outcomes, name):
+    assert_passed(outcomes, name)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1:]:
+        main(Path(sys.argv[1]))
+    else:
+        write_names(NAMES_FILE, find_cases())

@@ -95,8 +95,6 @@ def test_a_case_is_not_repeated_only_if_all_its_phases_have_passed(collected, tm
 
 
 def test_the_cases_that_depend_most_on_torchs_release_are_repeated(collected, tmp_path, monkeypatch):
-    # The frameworks' test runs only some of its checks in `make test`, under the same id.
-    assert quick.count_cases("integrations/test_frameworks.py", quick.OLDEST)
     monkeypatch.setattr(quick, "OLDEST", {SLOW: quick.ALL})
     record_outcomes(tmp_path / "quick.tsv", dict.fromkeys(collected, "passed passed passed"))
     assert records.find_repeated(collected, tmp_path / "quick.tsv") == {collected[-1]}
