@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 
-from ptcollect.interpreters.step.caller import AUXILIARY
-
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # DDP's advice on find_unused_parameters and create_graph
 os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with CUDA looks for a GPU
 # Each connection to a TCPStore makes a reverse DNS lookup. glibc repeats a lost one after 5 s, which exceeds the
@@ -30,6 +28,7 @@ if os.environ.get("GPU_TESTS_ON") != "cuda":
 import torch
 
 from ptcollect.interpreters.runtime.process_groups import used_group
+from ptcollect.interpreters.step.caller import AUXILIARY
 from tests.cuda.standins import library
 from tests.support import quick, ranks, records, releases, scheduling, slow_cases
 from tests.support.platforms import needs_hash_store, needs_shared_memory

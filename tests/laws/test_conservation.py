@@ -148,7 +148,7 @@ def test_law_13_residuals_stay_unscaled_while_the_loss_scale_changes(codec):
         run = pc.simulate(pipeline, larger, scaled, loss_scale=scale)
         true, scaled = plain.states, run.states
         for path, leaf in run.trees[0].items():
-            factor = scale if leaf.is_floating_point() else 1
+            factor = scale if trees[0][path].is_floating_point() else 1
             assert torch.equal(leaf, plain.trees[0][path] * factor), f"step {step}, {path}"
         assert same_data(scaled, true), f"step {step}"
 

@@ -151,7 +151,7 @@ def test_step_size_interpolates_between_the_input_and_the_gossip_result():
         torch.testing.assert_close(got["w"], 0.7 * before["w"] + 0.3 * after["w"], rtol=0, atol=1e-15)
 
 
-def test_gossip_on_integer_tensors_rounds_the_weighted_mean_half_to_even():
+def test_gossip_on_integer_tensors_rounds_the_weighted_mean_half_to_even(as_adapter):
     trees = [{"i": torch.tensor([a, 2**40 * a], dtype=torch.int64)} for a in (1, 2, 5, 9)]
     result = pc.simulate(pc.gossip_avg([[0.5, 0.5, 0, 0], [0.5, 0, 0.5, 0], [0, 0.5, 0, 0.5], [0, 0, 0.5, 0.5]]), trees)
     assert [each["i"].tolist() for each in result.trees] == [

@@ -136,7 +136,7 @@ class Books:
         decay, mix, keep = self.memory
         fading = 1 - mix * (1 - decay)
         for path, leaf in results[0].items():
-            if leaf.dtype.is_floating_point:
+            if trees[0][path].is_floating_point():
                 total = sum(tree[path].double() for tree in trees)
                 self.given[path] = fading * self.given.get(path, 0) + mix * total
                 self.arrived[path] = fading * self.arrived.get(path, 0) + (mix - keep) * self.n * leaf.double()

@@ -133,7 +133,7 @@ async def looking(x, comm):
     ],
     ids=str,
 )
-def test_shards_accumulate_in_a_wide_dtype_and_floats_are_sent_in_the_leaf_dtype(dtype, held, width):
+def test_shards_accumulate_in_a_wide_dtype_and_floats_are_sent_in_the_leaf_dtype(dtype, held, width, as_adapter):
     for wrap in (pc.chain(), pc.bucketize(), pc.shard("local")):
         SEEN.clear()
         sync = pc.chain(wrap, pc.shard("rank"), looking(axis="node"))

@@ -55,12 +55,15 @@ def test_shard_matches_the_float64_mean(setting, reducer):
     for name in ("mixed", "strided", "complex", "integers", "narrow", "numel_1"):
         trees = tables.trees(name, len(setting["nodes"]))
         results = pc.simulate(pipeline, trees, **setting).trees
-        expected = oracle.expected([oracle.mean()], trees)[0]
+        expected = oracle.expected([oracle.mean()], trees, float_means=True)[0]
         assert all(oracle.same_bits(each, results[0]) for each in results), name
         for leaf, before, right in zip(oracle.leaves(results[0]), oracle.leaves(trees[0]), expected, strict=True):
             if leaf is not None:
                 assert not oracle.complaint(leaf, right), name
-                assert (leaf.dtype, oracle.strides(leaf)) == (before.dtype, oracle.strides(before)), name
+                assert (leaf.dtype, oracle.strides(leaf)) == (
+                    oracle.mean_dtype(before.dtype),
+                    oracle.strides(before),
+                ), name
 
 
 @every_setting
