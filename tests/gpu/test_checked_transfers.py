@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from tests.gpu.devices import DEVICE, run_on_device
+from tests.gpu.devices import DEVICE, allow_aborts, run_on_device
 from tests.interpreters.runtime.test_checked_transfers import RIGHT, SHAPES, reshaped
 
 
@@ -24,11 +24,13 @@ def draw(rank):
 def check_order(rank, n):
     for pipeline in (pair_avg(), *RIGHT):
         assert [leaf.cpu().tolist() for leaf in pipeline(draw(rank)).values()] == [[1.0] * 8, [2.0] * 8]
+    allow_aborts()
     with pytest.raises(pc.PtcollectError, match="NCCL would mix them up"):
         pair_avg("a")(draw(rank))
 
 
 def check_shapes(rank, n):
+    allow_aborts()
     with pytest.raises(pc.PtcollectError, match=SHAPES):
         pc.chain(reshaped((3, 2)), pc.average())(draw(rank))
 

@@ -36,7 +36,7 @@ def check_table(rank, n):
             if leaf is not None:
                 where = f"{row.id} on {tree!r}"
                 assert is_summed_natively(row) or torch.equal(leaf.cpu(), same.cpu()), where
-                assert (leaf.device, leaf.dtype) == (before.device, before.dtype), where
+                assert (leaf.device, leaf.dtype) == (before.device, row.result_dtype(before.dtype)), where
                 assert oracle.strides(leaf) == oracle.strides(before), where
                 assert not oracle.complaint(leaf.cpu(), right), where
 
