@@ -27,8 +27,8 @@ if os.environ.get("GPU_TESTS_ON") != "cuda":
 
 import torch
 
-from ptcollect.interpreters.runtime.process_groups import used_group
-from ptcollect.interpreters.step.caller import AUXILIARY
+from ptcollect.engine.call.caller import AUXILIARY
+from ptcollect.engine.distributed.process_groups import used_group
 from tests.cuda.standins import library
 from tests.support import quick, ranks, records, releases, scheduling, slow_cases
 from tests.support.platforms import needs_hash_store, needs_shared_memory
@@ -200,4 +200,4 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 @pytest.fixture
 def as_adapter(monkeypatch):
     """Let `simulate` round the means of integers, as the calls of the adapters do."""
-    monkeypatch.setattr("ptcollect.interpreters.planning.simulate.FOR_USER", AUXILIARY)
+    monkeypatch.setattr("ptcollect.engine.simulation.simulate.FOR_USER", AUXILIARY)

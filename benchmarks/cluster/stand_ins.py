@@ -20,7 +20,7 @@ from torch import Tensor
 
 from benchmarks.cluster.null_device import DEVICE
 from benchmarks.cluster.python_backends import coalesce_batches
-from ptcollect.interpreters.runtime.rendezvous import Rendezvous
+from ptcollect.engine.distributed.rendezvous import Rendezvous
 from ptcollect.kernels import gpu
 
 NODE_SIZE = 8

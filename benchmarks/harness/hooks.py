@@ -25,7 +25,7 @@ from benchmarks import RESULTS_DIR, ROOT
 from benchmarks.harness.distant import Distant, network
 from benchmarks.harness.figures import machine
 from benchmarks.harness.processes import free_port
-from ptcollect.interpreters.runtime.threads import disable_preemption
+from ptcollect.engine.distributed.threads import disable_preemption
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}

@@ -11,7 +11,7 @@ from benchmarks.report.contenders import HOOKS_BY_PRECISION, Contender
 from benchmarks.report.measurements import Rates
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.gpu_candidates import STOCK, compare_on_gpus
-from ptcollect.interpreters.planning.link import Link, two_level
+from ptcollect.engine.simulation.link import Link, two_level
 
 _LATENCY = "10us"  # the default of plan within a node
 

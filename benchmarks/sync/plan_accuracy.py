@@ -37,8 +37,8 @@ from benchmarks import netlab
 from benchmarks.harness import ranks
 from benchmarks.harness.hooks import save_result
 from ptcollect.measure.pipelines import Carried
+from ptcollect.transforms.low_rank import project
 from ptcollect.transforms.orthonormal import orthonormal
-from ptcollect.transforms.thin_products import project
 
 NODES, LOCAL = 2, 2
 TIMEOUT_SECONDS = 230.0

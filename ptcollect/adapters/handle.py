@@ -9,11 +9,14 @@ from contextlib import suppress
 import torch
 
 from ptcollect.adapters.checkpoint import PerRank, find_position, find_slot, make_checkpoint
+from ptcollect.adapters.checks.drift import DriftCheck
+from ptcollect.adapters.checks.model_check import ModelCheck
 from ptcollect.adapters.model.ranks import find_peers, find_ranks_along
+from ptcollect.adapters.rollback import StepState
 from ptcollect.adapters.sample_weights import GradientScaling
-from ptcollect.adapters.watch.drift import DriftCheck
-from ptcollect.adapters.watch.model_check import ModelCheck
-from ptcollect.adapters.watch.step_state import StepState
+from ptcollect.engine.call.metrics import Meter, read_totals
+from ptcollect.engine.call.resume import resolve_rank_state
+from ptcollect.engine.dispatch import run_for_adapter
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.dtensors import shard_of
 from ptcollect.foundation.leaves.tree import Leaves
@@ -22,10 +25,6 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.foundation.state.spans import drop_values, expand_spans, has_spans, map_residuals, name_spans, read_spans
 from ptcollect.foundation.torch_internals import graph_task
-from ptcollect.interpreters.dispatch import run_for_adapter
-from ptcollect.interpreters.step.meter import Meter
-from ptcollect.interpreters.step.metrics import read_totals
-from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
 

@@ -10,16 +10,16 @@ import torch.distributed as dist
 
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups
+from ptcollect.engine.call.caller import TwinGroup
+from ptcollect.engine.distributed.control import gather_nodes
+from ptcollect.engine.distributed.launchers import find_launcher
+from ptcollect.engine.distributed.nodes import describe_placement
+from ptcollect.engine.distributed.process_groups import members_of
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import exists
 from ptcollect.foundation.torch_internals.groups import defer_communicators
 from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
-from ptcollect.interpreters.runtime.control import gather_nodes
-from ptcollect.interpreters.runtime.launchers import find_launcher
-from ptcollect.interpreters.runtime.nodes import describe_placement
-from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.step.caller import TwinGroup
 from ptcollect.stages.comm.nodes import make_separate_nodes
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed

@@ -11,15 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.engine.call.caller import AUXILIARY, Caller
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.distributed.engine import send_control
+from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.errors import PeerLostError, TreeMismatchError, warn_caller
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.checkpoint import move_to_cpu
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import deserialize, serialize
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.runtime.process_groups import axes_of
-from ptcollect.interpreters.step.caller import AUXILIARY, Caller
-from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.context import Context

@@ -13,7 +13,7 @@ from rich.filesize import decimal
 from rich.markup import escape
 from rich.table import Table
 
-from ptcollect.commands.measured_network import format_plan_command, summarize_network
+from ptcollect.commands.plan_network import format_plan_command, summarize_network
 from ptcollect.commands.quantities import format_number
 
 Candidate = dict[str, Any]

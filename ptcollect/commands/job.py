@@ -13,8 +13,8 @@ from ptcollect.codecs.codec import Codec
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Candidate, compare, one_rank_alone
 from ptcollect.commands.gpu_candidates import STOCK, compare_on_gpus, make_uniform
-from ptcollect.interpreters.planning.gpu_step import StepCompute
-from ptcollect.interpreters.planning.link import Link
+from ptcollect.engine.simulation.gpu import StepCompute
+from ptcollect.engine.simulation.link import Link
 
 ACTIVATION_SHARE = 0.2  # of a GPU's memory
 # CPU seconds per parameter. Over TCP, gloo's all-reduce was measured at 4.1 to 4.5 ns, and "sqrt8" at 3.1 to 3.4.

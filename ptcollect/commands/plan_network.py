@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from itertools import permutations
 from pathlib import Path
-from typing import NamedTuple
+from statistics import harmonic_mean, median
+from typing import Any, NamedTuple
 
-from ptcollect.commands.bare_numbers import note_bare_numbers
 from ptcollect.commands.candidates import check_nodes
-from ptcollect.commands.measured_network import MeasuredNetwork, read_measured_network
+from ptcollect.commands.quantities import format_number
+from ptcollect.engine.simulation.json_files import read_json
+from ptcollect.engine.simulation.link import Link, TwoLevel, two_level
 from ptcollect.foundation.sizes import parse_rate, parse_seconds
-from ptcollect.interpreters.planning.json_files import read_json
-from ptcollect.interpreters.planning.link import Link, TwoLevel, two_level
 
 INSIDE_BANDWIDTH = {"gloo": "100gbit", "nccl": "230GB/s"}  # for nccl, the bus bandwidth of an A100's NVLink
 _DEFAULTS = {"--bandwidth": "1gbit", "--latency": "1ms", "--overhead": "0s", "--inside-latency": "10us"}
@@ -148,3 +150,126 @@ class NetworkOptions:
     def _note_unused(self, options: tuple[str, ...], fix: str) -> list[str]:
         unused = self._select(*options)
         return [f"Not used: {', '.join(unused)}. {fix}"] if unused else []
+
+
+# Finds the numbers in a link file that ``plan``'s options would reject as ambiguous, such as a latency of 20.
+#
+# The file's format defines them as seconds and bytes per second, so they keep that meaning and get a note.
+
+
+_UNITS = {  # the parser, the file's unit, and the unit that the user may have meant
+    "bandwidth": (parse_rate, "B/s", "Mbit/s"),
+    "latency": (parse_seconds, "s", "ms"),
+    "message_overhead": (parse_seconds, "s", "ms"),
+}
+
+
+def note_bare_numbers(link: dict[str, Any]) -> list[str]:
+    """Return a note for each ambiguous entry of `link`, which is the content of a valid link file.
+
+    >>> note_bare_numbers({"bandwidth": "1gbit", "latency": 20})  # doctest: +ELLIPSIS
+    ['"latency": 20 in the link file is ambiguous, and is read as 20 s. ...']
+    """
+    if "inside" in link:
+        return list(dict.fromkeys(note_bare_numbers(link["inside"]) + note_bare_numbers(link["between"])))
+    if _is_generated(link):
+        return []
+    notes = []
+    for key, (_, unit, other_unit) in _UNITS.items():
+        number = next((number for number in _list_numbers(link.get(key)) if _is_ambiguous(key, number)), None)
+        if number is not None:
+            reading = f'"{key}": {number} in the link file is ambiguous, and is read as {number} {unit}.'
+            notes.append(f'{reading} Write "{number}{unit}" or "{number}{other_unit}".')
+    return notes
+
+
+def _is_generated(link: dict[str, Any]) -> bool:
+    """Return whether ``bench`` or `Link.save` wrote `link`. The latter writes all three entries, as floats."""
+    is_complete = all(isinstance(link.get(key), (float, list)) for key in _UNITS)
+    has_floats = all(isinstance(number, float) for key in _UNITS for number in _list_numbers(link.get(key)))
+    return "ptcollect" in link or (is_complete and has_floats)
+
+
+def _list_numbers(entry: Any) -> Iterator[float]:
+    """Yield the bare numbers of a value or a matrix. No message uses the diagonal."""
+    values = [entry]
+    if isinstance(entry, list):
+        values = [value for i, row in enumerate(entry) for j, value in enumerate(row) if i != j]
+    return (value for value in values if isinstance(value, (int, float)))
+
+
+def _is_ambiguous(key: str, number: float) -> bool:
+    parse, _, _ = _UNITS[key]
+    try:
+        parse(str(number), key)
+    except ValueError as error:
+        return "ambiguous" in str(error)
+    return False
+
+
+# Summarizes the results of ``bench`` for ``plan``: one rate and one latency for each level of the network.
+
+
+_SLOW_SHARE = 0.8  # of the all-reduce's rate
+
+
+@dataclass(frozen=True)
+class MeasuredNetwork:
+    """The bandwidths and latencies that ``bench`` measured, expressed as command-line options for ``plan``."""
+
+    ranks_per_node: int
+    options: dict[str, str]
+    notes: list[str]
+    is_on_cpu: bool
+
+
+def summarize_network(measured: dict[str, Any]) -> MeasuredNetwork:
+    """Convert ``bench`` results to a bandwidth and latency within nodes and between nodes.
+
+    The bandwidth is the all-reduce's rate, or that of the slowest pair of ranks if no collective was measured.
+    """
+    levels, options, notes = measured["levels"], {}, []
+    ranks_per_node = len(levels["inside"][0]) if "inside" in levels else 1
+    for level, groups in levels.items():
+        pairs = [pair for group in groups for pair in permutations(group, 2)]
+        if rates := measured["collectives"].get(level):
+            rate = rates["all_reduce"] * (ranks_per_node if level == "between" else 1)  # they share the uplink
+            share = harmonic_mean([rates["all_to_all"], rates["all_gather"]]) / rates["all_reduce"]
+            if share < _SLOW_SHARE and measured["device"] != "cpu":  # on CPUs, codecs use neither collective
+                notes.append(
+                    f"The all-to-all and all-gather {level} nodes reach {share:.0%} of the all-reduce's rate, so plan "
+                    "overstates the gain of codecs such as sqrt8. Also measure them with ring_reduce."
+                )
+        else:
+            rate = min(measured["bandwidth"][source][target] for source, target in pairs)
+        latency = median(measured["latency"][source][target] for source, target in pairs) + measured["message_overhead"]
+        prefix = "--inside-" if level == "inside" else "--"
+        options[f"{prefix}bandwidth"] = f"{format_number(rate / 1e6)}MB/s"
+        options[f"{prefix}latency"] = f"{latency * 1e6:.0f}us"
+    return MeasuredNetwork(ranks_per_node, options, notes, is_on_cpu=measured["device"] == "cpu")
+
+
+def read_measured_network(content: Any) -> MeasuredNetwork | None:
+    """Build a `MeasuredNetwork` from the parsed output of ``bench --json``.
+
+    Returns None if `content` is not such an output, or has no measurements of collectives.
+
+    Raises:
+        ValueError: the results are incomplete.
+    """
+    if not (isinstance(content, dict) and "ptcollect" in content and content.get("collectives")):
+        return None
+    try:
+        return summarize_network(content)
+    except (LookupError, AttributeError, TypeError, ZeroDivisionError) as error:
+        raise ValueError(f"expected the results of bench --json, got {error!r}; run bench again") from None
+
+
+def format_plan_command(measured: dict[str, Any], params: int | None) -> str:
+    """Return the ``plan`` command for the measured job, with placeholders for compute time and a missing `params`."""
+    network = summarize_network(measured)
+    options = {"--backend": "gloo" if measured["device"] == "cpu" else "nccl", "--world": measured["world_size"]}
+    if 1 < network.ranks_per_node < measured["world_size"]:
+        options["--ranks-per-node"] = network.ranks_per_node
+    options |= network.options | {"--params": params or "124M", "--compute": "1s"}
+    return "python -m ptcollect plan " + " ".join(f"{option} {value}" for option, value in options.items())

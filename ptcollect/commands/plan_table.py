@@ -10,8 +10,8 @@ from ptcollect.commands.choices import Choice
 from ptcollect.commands.gpu_candidates import STOCK
 from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.quantities import duration, format_gigabytes, format_number
-from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
-from ptcollect.interpreters.planning.link import Link, TwoLevel
+from ptcollect.engine.simulation.gpu import VOCABULARY, StepCompute
+from ptcollect.engine.simulation.link import Link, TwoLevel
 
 WIDTH = 80
 MAX_NAME_LENGTH = len("recipes.sparse_loco(10)")

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from ptcollect.elastic.identity import Identity
-from ptcollect.interpreters.runtime.signatures import sign, verify
+from ptcollect.engine.distributed.signatures import sign, verify
 
 
 @dataclass(frozen=True)

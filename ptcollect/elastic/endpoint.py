@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ptcollect.engine.distributed.routes import find_route
 from ptcollect.foundation.options import split_address
-from ptcollect.interpreters.runtime.routes import find_route
 
 _WILDCARDS = ("0.0.0.0", "::")
 

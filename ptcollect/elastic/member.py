@@ -25,6 +25,9 @@ from ptcollect.elastic.outliers import (
     limit_trimming,
     sum_squared_update,
 )
+from ptcollect.engine.call.agreement import canonical_once
+from ptcollect.engine.distributed.engine import leave
+from ptcollect.engine.distributed.threads import in_thread
 from ptcollect.errors import NonFiniteError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.finite import all_finite
@@ -35,9 +38,6 @@ from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import fingerprint
-from ptcollect.interpreters.runtime.engine import leave
-from ptcollect.interpreters.runtime.threads import in_thread
-from ptcollect.interpreters.step.agreement import canonical_once
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.buffers import with_buffers

@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import STEP
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.distributed.engine import send_control
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import flat_values
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Peers
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
 from ptcollect.stages.comm.context import Context

@@ -15,9 +15,8 @@ from http.client import HTTPException
 from urllib.parse import urlsplit
 
 from ptcollect.elastic.announcements import Announcement
-from ptcollect.elastic.download import Connection
-from ptcollect.elastic.state_server import build_probe_path
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.elastic.state_server import Connection, build_probe_path
+from ptcollect.engine.distributed.threads import in_thread
 
 PROBE_SECONDS = 3.0
 RETRY_SECONDS = 0.5

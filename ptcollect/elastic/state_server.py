@@ -5,28 +5,38 @@ The receiver loads the state with ``weights_only=True``.
 
 from __future__ import annotations
 
+import io
 import re
 import secrets
+import socket
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, suppress
+from functools import partial
 from hmac import compare_digest
 from http import HTTPStatus
-from http.client import HTTPException, HTTPResponse
+from http.client import HTTPConnection, HTTPException, HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import accumulate
 from pickle import UnpicklingError
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote, unquote, urlsplit
 from weakref import WeakValueDictionary
 
-from ptcollect.elastic.download import KEEPALIVE_SECONDS, Connection, fill_snapshot
+import optree
+import torch
+from torch import Tensor
+
 from ptcollect.elastic.endpoint import ListenAddress
-from ptcollect.elastic.snapshot import Snapshot, allocate_payload, take_snapshot
-from ptcollect.interpreters.runtime.addresses import listen
-from ptcollect.interpreters.runtime.connections import keep_alive
-from ptcollect.interpreters.runtime.signatures import sign
+from ptcollect.engine.distributed.addresses import listen
+from ptcollect.engine.distributed.connections import count_connections, dial, keep_alive, read_setting
+from ptcollect.engine.distributed.signatures import sign
+from ptcollect.engine.distributed.threads import in_thread
+from ptcollect.foundation.state.serialization import view_bytes
 
 DESCRIPTION = "description/"
 """Appended to a server's address, it selects the payload without its tensors."""
@@ -202,3 +212,161 @@ def _await_payload(
             return response, body
         report(0, 0)
         time.sleep(0.05)
+
+
+# Downloads the bytes of a snapshot over one or several HTTP connections.
+
+
+KEEPALIVE_SECONDS = 10.0
+
+_MIN_BLOCK_BYTES = 1 << 18
+_BLOCKS_PER_CONNECTION = 8  # more blocks balance the connections better, but each costs a round trip
+
+
+class Connection(HTTPConnection):
+    """An open connection to the server of the URL `address`."""
+
+    def __init__(self, address: str, timeout: float) -> None:
+        url = urlsplit(address)
+        super().__init__(url.netloc, timeout=timeout)
+        self.sock, self.round_trip = dial(self.host, self.port, timeout)
+        keep_alive(self.sock, KEEPALIVE_SECONDS)
+
+
+def fill_snapshot(
+    snapshot: Snapshot, address: str, first: Connection, timeout: float, report: Callable[[int, int], None]
+) -> None:
+    """Fill `snapshot` from the URL `address`; `report` gets the bytes received and the total.
+
+    Each connection takes the next block when it is free. The server keeps the snapshot while `first` is open.
+
+    Raises:
+        OSError: a connection broke, or all of them were silent for `timeout` seconds.
+    """
+    count, total = count_connections(first.round_trip, read_setting()), snapshot.nbytes
+    size = max(_MIN_BLOCK_BYTES, -(-total // (_BLOCKS_PER_CONNECTION * count)) if count > 1 else total)
+    blocks = deque((start, min(start + size, total)) for start in range(0, total, size))
+    received, streams, ended = [0] * min(count, len(blocks)), [first.sock], threading.Event()
+
+    def receive_blocks(index: int, connection: Connection) -> None:
+        connection.sock.settimeout(None)  # one connection may starve while the others progress
+        while not ended.is_set():
+            try:
+                start, stop = blocks.popleft()
+            except IndexError:
+                return
+            connection.request("GET", f"{urlsplit(address).path}/{start}/{stop}")
+            with connection.getresponse() as response:
+                if response.status != HTTPStatus.OK:
+                    raise OSError(
+                        f"the worker that serves the state answered with HTTP status {response.status}; it may have "
+                        "moved on to the next round. If this repeats, check that worker's log"
+                    )
+                for chunk in snapshot.view_range(start, stop):
+                    filled = 0
+                    while filled < len(chunk):
+                        if not (data := response.read1(len(chunk) - filled)):
+                            raise ConnectionError(
+                                "the worker that serves the state closed the connection before the download finished"
+                            )
+                        chunk[filled : filled + len(data)] = data
+                        filled += len(data)
+                        received[index] += len(data)
+
+    def run_connection(index: int) -> None:
+        if index == 0:
+            receive_blocks(index, first)
+            return
+        try:
+            connection = Connection(address, timeout)
+        except OSError:  # the other connections take its share
+            return
+        with closing(connection):
+            streams.append(connection.sock)
+            receive_blocks(index, connection)
+
+    running = {in_thread(partial(run_connection, index), "ptcollect download") for index in range(len(received))}
+    progress, deadline = 0, time.monotonic() + timeout
+    try:
+        while progress < total:
+            finished, running = wait(running, 0.1, FIRST_COMPLETED)
+            for future in finished:
+                future.result()
+            if sum(received) > progress:
+                progress, deadline = sum(received), time.monotonic() + timeout
+            elif time.monotonic() > deadline:
+                raise TimeoutError(f"the worker that serves the state sent no data for {timeout:g} s")
+            report(progress, total)
+    finally:
+        ended.set()
+        for stream in streams:
+            with suppress(OSError):
+                stream.shutdown(socket.SHUT_RDWR)  # wakes its thread
+
+
+# The wire format of a served state: its structure, and the bytes of its storages as one sequence.
+
+
+_CHUNK_BYTES = 1 << 20
+
+
+class Snapshot:
+    """A payload whose storages can be read or filled by byte range. Strides and aliasing are preserved."""
+
+    def __init__(self, structure: bytes, storages: Sequence[Tensor]) -> None:
+        self.structure, self._storages = structure, storages
+        self._starts = [0, *accumulate(map(len, storages))]
+        self.nbytes = self._starts[-1]
+
+    def view_range(self, start: int, stop: int) -> Iterator[memoryview]:
+        """Yield bytes `start` to `stop` in chunks, each valid until the next. Only device tensors are copied."""
+        while start < stop:
+            index = bisect_right(self._starts, start) - 1
+            chunk = self._storages[index][start - self._starts[index] :][: min(stop - start, _CHUNK_BYTES)].cpu()
+            yield view_bytes(chunk)
+            start += len(chunk)
+
+
+def take_snapshot(payload: Any) -> Snapshot:
+    """Return a snapshot that shares the memory of `payload`."""
+    leaves, spec = optree.tree_flatten(optree.tree_map(_shrink_zeros, payload))
+    storages: dict[object, tuple[int, Tensor]] = {}
+    views = {}
+    for position, leaf in enumerate(leaves):
+        if _is_plain(leaf) and any(leaf.stride()):  # everything else stays in the structure
+            storage = leaf.new_empty(0, dtype=torch.uint8).set_(leaf.untyped_storage())
+            index, _ = storages.setdefault((leaf.device, storage.data_ptr(), len(storage)), (len(storages), storage))
+            views[position] = index, leaf.dtype, (leaf.storage_offset(), tuple(leaf.shape), leaf.stride())
+            leaves[position] = 0
+    flat = [storage for _, storage in storages.values()]
+    file = io.BytesIO()
+    torch.save((spec.unflatten(leaves), views, [len(storage) for storage in flat]), file)
+    return Snapshot(file.getvalue(), flat)
+
+
+def allocate_payload(structure: bytes) -> tuple[dict[str, Any], Snapshot]:
+    """Return an uninitialized payload on the CPU, and the snapshot through which to fill it."""
+    tree, views, sizes = torch.load(io.BytesIO(structure), weights_only=True, map_location="cpu")
+    leaves, spec = optree.tree_flatten(optree.tree_map(_expand_zeros, tree))
+    storages = [torch.empty(size, dtype=torch.uint8, device="cpu") for size in sizes]
+    for position, (index, dtype, geometry) in views.items():
+        leaves[position] = torch.empty(0, dtype=dtype, device="cpu").set_(storages[index].untyped_storage(), *geometry)
+    return cast("dict[str, Any]", spec.unflatten(leaves)), Snapshot(structure, storages)
+
+
+def _is_plain(leaf: Any) -> bool:
+    """Return whether `leaf` is a tensor that its storage, dtype and geometry describe completely."""
+    if type(leaf) is not Tensor or leaf.layout != torch.strided:
+        return False
+    return not (leaf.is_quantized or leaf.is_meta or leaf.is_conj() or leaf.is_neg())
+
+
+def _shrink_zeros(leaf: Any) -> Any:
+    """Replace an all-zero tensor with an expanded scalar, so that torch.save writes only one element."""
+    if _is_plain(leaf) and leaf.is_contiguous() and not leaf.as_strided((leaf.numel(),), (1,)).view(torch.uint8).any():
+        return leaf.new_zeros(()).expand(leaf.shape)
+    return leaf
+
+
+def _expand_zeros(leaf: Any) -> Any:
+    return leaf.clone(memory_format=torch.contiguous_format) if _is_plain(leaf) and not any(leaf.stride()) else leaf

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.checks.samples import choose_witnesses
 from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.replicas import list_saved_weights
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import find_parts, gather_objects, load_parts
-from ptcollect.integrations.settings import Settings
-from ptcollect.integrations.weight_samples import choose_names, lies_outside, sample_weights
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
@@ -115,3 +119,120 @@ def _name_waiver(handle: Attachment, folder: Path, record: SaveRecord | None) ->
     if record is None or not record.run or not has_state(handle.pipeline):
         return None
     return folder.with_name(f"{folder.name}-skip-{record.run[:8]}-{record.step}")
+
+
+# Keeps the settings of optimizers and schedulers that a user has changed for a resume.
+#
+# A framework loads one rank's settings into all ranks, with the user's edits. A parameter pipeline then restores each
+# rank's own, which differ if a GradScaler has skipped steps. A loaded value that no rank has saved is therefore an
+# edit. If the framework has loaded no optimizer, the schedule is merely at its start, which alone is no edit.
+
+
+# Those of wrappers that take **kwargs, and those that torch's schedulers add.
+_USUAL_KEYS = {"lr", "weight_decay", "betas", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+_PROGRESS_KEYS = {"last_epoch", "_step_count", "_last_lr", "_schedulers"}  # of torch's schedulers
+
+
+class SettingKey(NamedTuple):
+    """Where a setting is."""
+
+    owner: int | str
+    """The index of an optimizer, or the name of a scheduler."""
+    group: int
+    key: str
+
+
+class Settings:
+    """The plain values in the parameter groups of `optimizers` and in the state of `schedulers`, as they are now."""
+
+    def __init__(self, optimizers: list[Any], schedulers: Mapping[str, Any]) -> None:
+        self._optimizers, self._schedulers = optimizers, schedulers
+        values: dict[SettingKey, Any] = {}
+        for index, optimizer in enumerate(optimizers):
+            keys = _list_setting_keys(optimizer)
+            for number, group in enumerate(optimizer.param_groups):
+                values |= {SettingKey(index, number, key): group[key] for key in group.keys() & keys}
+        for name, scheduler in schedulers.items():
+            if isinstance(state := scheduler.state_dict(), dict):
+                values |= {SettingKey(name, 0, key): value for key, value in state.items()}
+        self._values, self._had_state = values, _has_state(optimizers)
+        self.texts = {place: text for place, value in values.items() if (text := _describe(value))}
+        """The values in a form that ranks can exchange and compare."""
+
+    def restore_edits(self, saved_texts: Iterable[Mapping[SettingKey, str]]) -> None:
+        """Set each value again that is in none of `saved_texts`, the `texts` that the ranks have saved."""
+        saved = {item for texts in saved_texts for item in texts.items()}
+        edits = [place for place, _ in self.texts.items() - saved]
+        was_unloaded = not self._had_state and _has_state(self._optimizers)
+        if was_unloaded and all(map(self._is_progress, edits)):
+            return
+        for place in edits:
+            value = self._values[place]
+            if isinstance(place.owner, int):
+                self._optimizers[place.owner].param_groups[place.group][place.key] = value
+            else:
+                scheduler = self._schedulers[place.owner]
+                scheduler.load_state_dict(scheduler.state_dict() | {place.key: value})
+
+    def _is_progress(self, place: SettingKey) -> bool:
+        """Return whether a scheduler's steps change the value at `place`."""
+        if isinstance(place.owner, str):
+            return place.key in _PROGRESS_KEYS
+        origin = {"lr": "initial_lr", "momentum": "max_momentum", "betas": "max_momentum"}.get(place.key)
+        return origin in self._optimizers[place.owner].param_groups[place.group]
+
+
+def _has_state(optimizers: list[Any]) -> bool:
+    return any(getattr(optimizer, "state", None) for optimizer in optimizers)
+
+
+def _list_setting_keys(optimizer: Any) -> set[str]:
+    """Return the keys of a group that are known to be settings. Others may be state, such as a count of steps."""
+    keys = set(_USUAL_KEYS)
+    for kind in type(optimizer).__mro__[:-1]:
+        with suppress(TypeError, ValueError):  # a compiled class may have no signature
+            keys.update(inspect.signature(kind.__init__).parameters)  # type: ignore[misc]
+    return keys - {"params"}
+
+
+def _describe(value: object) -> str:
+    """Return a text that is equal for equal values; empty for what is not a plain value."""
+    if isinstance(value, Tensor):
+        return repr(value.item()) if value.numel() == 1 else ""
+    if isinstance(value, dict):
+        return _describe(list(value.items()))
+    if isinstance(value, (list, tuple)):
+        texts = list(map(_describe, value))
+        return repr(texts) if all(texts) else ""
+    return repr(value) if value is None or isinstance(value, (int, float, str)) else ""
+
+
+# Tells from a few elements of a few parameters whether a model holds other weights than expected.
+
+
+_WITNESSES, _ELEMENTS = 8, 64
+_RTOL, _ATOL = 2**-7, 1e-7  # weights may have been stored in bf16 or fp16
+
+
+def choose_names(params: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the few trainable `params` that are worth sampling."""
+    witnesses = set(map(id, choose_witnesses(params.values(), _WITNESSES)))
+    return [name for name, param in params.items() if id(param) in witnesses]
+
+
+def sample_weights(weights: Mapping[str, Tensor], names: Iterable[str]) -> Leaves:
+    """Return a copy of evenly spaced elements of each of `names` that `weights` has."""
+    flat = {name: local(weights[name]).detach().flatten() for name in names if name in weights}
+    return {name: x[:: len(x) // _ELEMENTS | 1].to("cpu", torch.float32, copy=True) for name, x in flat.items()}
+
+
+def lies_outside(sample: Leaves, replicas: list[Leaves]) -> bool:
+    """Return whether most parameters in `sample` equal neither one of the `replicas` nor any average of them."""
+    verdicts = []
+    for name, values in sample.items():
+        rows = [each[name] for each in replicas if name in each and each[name].shape == values.shape]
+        if rows:
+            low, high = torch.stack(rows).aminmax(dim=0)
+            margin = _RTOL * torch.maximum(low.abs(), high.abs()) + _ATOL
+            verdicts.append(bool(((values < low - margin) | (values > high + margin)).any()))
+    return 2 * sum(verdicts) > len(verdicts)

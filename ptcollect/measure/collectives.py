@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ptcollect.interpreters.runtime.nodes import Placement, group_by_node, read_placement
+from ptcollect.engine.distributed.nodes import Placement, group_by_node, read_placement
 from ptcollect.measure.devices import CPU, read_clock, wait_for_ranks
 from ptcollect.measure.gather import gather_json
 

@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.runtime.transports.choice import connect_host
-from ptcollect.interpreters.runtime.transports.sockets import SocketTransport
-from ptcollect.interpreters.runtime.transports.transport import Transport
+from ptcollect.engine.distributed.process_groups import members_of
+from ptcollect.engine.distributed.transports.choice import connect_host
+from ptcollect.engine.distributed.transports.sockets import SocketTransport
+from ptcollect.engine.distributed.transports.transport import Transport
 from ptcollect.measure.devices import CPU, wait_for_ranks
 from ptcollect.measure.gather import gather_json
 from ptcollect.measure.link import FIRST_LARGE, LONG_ENOUGH, Matrix, list_peers

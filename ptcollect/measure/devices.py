@@ -9,8 +9,8 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
+from ptcollect.engine.distributed.rendezvous import Rendezvous
 from ptcollect.foundation.torch_internals.accelerator import accelerator
-from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 
 CPU = torch.device("cpu")
 UNUSED_GPU_FIX = (

@@ -12,9 +12,9 @@ from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import copy_each, join_chunks
 from ptcollect.kernels.pool import allocate
+from ptcollect.stages.comm.chunk import PIECE, run_pieces
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.nodes import Grid
-from ptcollect.stages.comm.pieces import PIECE, run_pieces
 
 MAX_SUMMED = 1 << 28
 """Maximum elements per intra-node sum. It limits the float32 copy of a large module, such as an embedding, to 1 GiB."""

@@ -16,6 +16,8 @@ import optree
 import torch
 from torch import Tensor
 
+from ptcollect.engine.functional.vmap import vmap
+from ptcollect.engine.simulation.simulate import Simulation, simulate
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_fractions, select_floating, wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
@@ -25,8 +27,6 @@ from ptcollect.foundation.state.checkpoint import common_part, own_part, pack_ch
 from ptcollect.foundation.state.formats import reset_owner
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
-from ptcollect.interpreters.functional.vmap import vmap
-from ptcollect.interpreters.planning.simulate import Simulation, simulate
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped

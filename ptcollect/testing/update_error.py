@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ptcollect.engine.simulation.simulate import simulate
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.tree import flatten, sorted_paths
 from ptcollect.foundation.value import whole_number
-from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline

@@ -18,7 +18,7 @@ from ptcollect.kernels.row import Row
 from ptcollect.reducers.all_to_all import gather_results, scatter_chunks, sum_in_rank_order
 from ptcollect.reducers.averaging import split_among_ranks
 from ptcollect.reducers.by_collectives import is_lossless
-from ptcollect.stages.comm import pieces
+from ptcollect.stages.comm import chunk as pieces
 from ptcollect.stages.comm.bucket_io import Bucket
 from ptcollect.stages.comm.chunk import Chunk
 from ptcollect.stages.comm.requests import Packet

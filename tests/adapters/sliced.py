@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch import step_state
+from ptcollect.adapters import rollback as step_state
 from tests.adapters import replicas
 
 WIDTH = 37

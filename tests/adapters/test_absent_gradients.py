@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch import comparison
+from ptcollect.adapters.checks import comparison
 from tests.adapters.replicas import assert_close
 from tests.support.ranks import on_ranks
 

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.engine import _here
+from ptcollect.engine.distributed.engine import _here
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, build_diloco, build_sgd, take_step, train
 from tests.support import ranks

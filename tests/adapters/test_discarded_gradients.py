@@ -16,7 +16,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch import step_state
+from ptcollect.adapters import rollback as step_state
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     LR,

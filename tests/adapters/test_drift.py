@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.checks.drift import DriftCheck
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, build_model, build_sgd, compute_loss, take_step, train
 from tests.support.ranks import on_ranks

@@ -71,7 +71,7 @@ def test_all_reduces_in_gradient_hooks_warn(rank, n):
 
 @on_ranks(2, elements=(0, 1, 32, 10_000))
 def test_other_all_reduces_do_not_warn_and_are_examined_at_most_once(rank, n, elements):
-    target = "ptcollect.adapters.watch.manual_all_reduce.list_all_reduce_sizes"
+    target = "ptcollect.adapters.checks.manual_all_reduce.list_all_reduce_sizes"
     with mock.patch(target, wraps=flight_recorder.list_all_reduce_sizes) as read:
         train(build_model(), "all_reduce()", lambda _: elements and dist.all_reduce(torch.ones(elements)), steps=70)
     assert read.call_count == (1 if elements else 0)

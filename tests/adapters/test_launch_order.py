@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.step import arrivals, launch_order
+from ptcollect.engine.call import arrivals, launch_order
+from ptcollect.engine.distributed.transfers import Transfer
 from tests.support.ranks import on_ranks
 
 PATIENCE = 20.0  # seconds; only a failing test takes them

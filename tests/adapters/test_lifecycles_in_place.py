@@ -11,7 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from ptcollect.stages.comm import reuse
+from ptcollect.stages.comm import residual as reuse
 from tests.adapters.test_lifecycles import COUNT, SEED, split_batches
 from tests.support import ranks
 from tests.support.lifecycles.comparison import observe_runs

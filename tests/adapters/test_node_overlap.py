@@ -12,9 +12,9 @@ from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.step import schedule
-from ptcollect.stages.comm import pieces
+from ptcollect.engine.call import scheduler as schedule
+from ptcollect.engine.distributed.transfers import Transfer
+from ptcollect.stages.comm import chunk as pieces
 from ptcollect.stages.comm.window import MIN_WINDOW, UPLINK_SHARE
 from tests.support.nodes import connect_nodes, launch_as
 from tests.support.ranks import SHARED_MEMORY, on_ranks

@@ -14,7 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.plain.overlap_handle import Overlap
+from ptcollect.adapters.plain.overlap import Overlap
 from tests.adapters.replicas import (
     MEAN,
     OUTER_LR,

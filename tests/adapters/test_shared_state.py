@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from ptcollect.adapters.parameters import mirror, shared_state
-from ptcollect.interpreters.runtime.transports.memory_file import OfferedFile, map_offered_file
+from ptcollect.engine.distributed.transports.arena import OfferedFile, map_offered_file
 from tests.adapters import replicas
 from tests.adapters.sliced import WIDTH, Reference, Run, pretend_large
 from tests.foundation.state.test_slices import assert_state_is_whole

@@ -10,9 +10,9 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 import ptcollect as pc
+from ptcollect.adapters import rollback as step_state
+from ptcollect.adapters.checks.comparison import Comparison
 from ptcollect.adapters.parameters import slices
-from ptcollect.adapters.watch import step_state
-from ptcollect.adapters.watch.comparison import Comparison
 from ptcollect.transforms.parameters import diloco
 from tests.adapters import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks, flatten

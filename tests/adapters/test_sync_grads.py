@@ -18,7 +18,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import engine
+from ptcollect.engine.distributed import engine
 from ptcollect.transforms.parameters.buffers import with_buffers
 from tests.adapters.loop_models import FORMS, SYNCS, parameters
 from tests.support import oracle

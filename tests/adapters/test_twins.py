@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import group_set
+from ptcollect.engine.distributed import group_set
 from tests.support.codec_table import same_data
 from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks, run

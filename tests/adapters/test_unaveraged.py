@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.adapters.watch import comparison
+from ptcollect.adapters.checks import comparison
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     LR,

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import notices
-from ptcollect.interpreters.runtime.process_groups import Members
-from ptcollect.interpreters.runtime.store_barriers import StoreBarriers
+from ptcollect.engine.distributed import gate as notices
+from ptcollect.engine.distributed.gate import StoreBarriers
+from ptcollect.engine.distributed.process_groups import Members
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     MEAN,

@@ -19,7 +19,7 @@ from ptcollect.commands.bench import bench
 from ptcollect.commands.candidates import as_code
 from ptcollect.commands.doctor import doctor
 from ptcollect.commands.plan import plan
-from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.engine.simulation.speed import Speeds
 
 NODES = {"inside": {"bandwidth": 2}, "between": {"bandwidth": 1}, "ranks_per_node": 2}
 JOB = ("--params", "100K", "--world", "2", "--bandwidth", "1gbit")

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from ptcollect.commands.measured_network import format_plan_command
 from ptcollect.commands.plan import plan
+from ptcollect.commands.plan_network import format_plan_command
 from ptcollect.measure import collectives
 from tests.commands.test_input import invoke
 from tests.support.ranks import on_ranks

@@ -10,15 +10,15 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.engine.distributed.transfers import Transfer
+from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
 from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import build_sgd, wrap_model
+from tests.engine.distributed.test_garbage import TEXTS, check_garbage
 from tests.gpu.devices import allow_aborts
-from tests.interpreters.runtime.test_garbage import TEXTS, check_garbage
 from tests.support.ranks import GROUP_TIMEOUT
 
 LAGGING = WITHOUT_LARGE_VALUES | {"STANDIN_LAG": "inf"}  # the device is a whole step behind the host

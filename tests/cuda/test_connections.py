@@ -9,9 +9,10 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.engine.distributed import engine
+from ptcollect.engine.distributed import private_group as draining
+from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
 from ptcollect.foundation.torch_internals.groups import get_store, set_group_timeout
-from ptcollect.interpreters.runtime import draining, engine
-from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.cpp_warnings import show_cpp_warnings
 from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, LAZY_NCCL, NCCL2, connect, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters

@@ -12,8 +12,8 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.__main__ import main
+from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from ptcollect.kernels import gpu, self_check
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.training import wrap_model

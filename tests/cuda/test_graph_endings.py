@@ -10,8 +10,9 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import draining, engine
-from ptcollect.interpreters.runtime.transports import stream_ordered
+from ptcollect.engine.distributed import engine
+from ptcollect.engine.distributed import private_group as draining
+from ptcollect.engine.distributed.transports import nccl as stream_ordered
 from tests.cuda.graphs import capture_graph
 from tests.cuda.process_groups import EAGER, connect, run_on_gpus
 from tests.cuda.standins.counters import read_counters

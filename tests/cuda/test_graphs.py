@@ -10,11 +10,11 @@ import torch
 
 import ptcollect as pc
 from ptcollect import codecs
-from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.checks.drift import DriftCheck
 from ptcollect.codecs import Hop, Row
-from ptcollect.interpreters.runtime.transports.nccl_failures import release_cached_memory
+from ptcollect.engine.distributed.transports.nccl import release_cached_memory
 from ptcollect.kernels import captured_tables
-from ptcollect.transforms import bucket_plan
+from ptcollect.transforms import bucketize as bucket_plan
 from tests.cuda.graphs import WARMUP_STEPS, capture_graph, train_with_graph
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.engine.call import metrics as exposed_time
+from ptcollect.engine.call.metrics import WaitTimer
+from ptcollect.engine.distributed.transfers import Transfer
 from ptcollect.integrations.binding import MetricsLog
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.step import exposed_time
-from ptcollect.interpreters.step.exposed_time import WaitTimer
 from ptcollect.stages.comm.nonfinite import NonFinite
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, read_counters

@@ -8,10 +8,10 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.engine.distributed.transfers import Transfer
+from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
+from ptcollect.engine.distributed.transports.transport import Operation
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
-from ptcollect.interpreters.runtime.transports.transport import Operation
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.test_doctor_failures import BETWEEN, GRAPH_ERROR, fail_communicators

@@ -8,7 +8,7 @@ from unittest import mock
 import torch
 
 from ptcollect.integrations.parts import load_parts
-from ptcollect.transforms import bucket_plan
+from ptcollect.transforms import bucketize as bucket_plan
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.foundation.state.fixtures import write_spans
 from tests.foundation.state.fixtures.write_spans import NAMES, NODES, RANKS, STEPS, average_residuals, make_gradients

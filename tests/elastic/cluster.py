@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import torch
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 
 MEAN = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.bucketize(), pc.all_to_all_avg())
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering, newest
 from ptcollect.elastic.state_server import StateServer, download_payload
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 
 
 class Scripted:

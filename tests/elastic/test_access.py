@@ -23,9 +23,9 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.state_server import build_address, download_payload
-from ptcollect.interpreters.runtime import addresses
-from ptcollect.interpreters.runtime.engine import leave
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed import addresses
+from ptcollect.engine.distributed.engine import leave
+from ptcollect.engine.distributed.threads import in_thread
 from tests.elastic.cluster import MEAN, make_layer
 from tests.support.platforms import needs_loopback_aliases, needs_posix, needs_proc, require_torchft
 from tests.support.ranks import run

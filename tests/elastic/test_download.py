@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ptcollect.elastic.state_server import StateServer, download_payload
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 from tests.support.relay import relay_server
 
 

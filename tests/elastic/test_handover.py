@@ -13,10 +13,11 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.elastic import leases, state_server
+from ptcollect.elastic import lighthouse as leases
+from ptcollect.elastic import state_server
 from ptcollect.elastic.island import Island
 from ptcollect.elastic.state_server import download_payload
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.elastic.test_rounds import Alone
 from tests.support.relay import relay_server

@@ -15,7 +15,7 @@ from ptcollect.elastic.endpoint import choose_endpoint
 from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.reachability import Prober, find_refusals
 from ptcollect.elastic.state_server import StateServer
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.support.platforms import needs_loopback_aliases, require_torchft
 from tests.support.relay import Relay

@@ -22,7 +22,7 @@ from ptcollect.elastic.crew import Gathering
 from ptcollect.elastic.handover import match_state_devices
 from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.state_server import download_payload
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import run
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.interpreters.step import host_cost
+from ptcollect.engine.call import host_cost
 from ptcollect.kernels import gpu
 from tests.gpu.devices import DEVICE, EMULATED, ON_STANDINS, allow_aborts, needs_counters, run_on_device
 from tests.reducers.test_collectives import LABELS, check_collectives

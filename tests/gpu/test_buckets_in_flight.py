@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.stages.comm import pieces
+from ptcollect.engine.distributed.transfers import Transfer
+from ptcollect.stages.comm import chunk as pieces
 from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
 from tests.gpu.test_average import use_kernels
 

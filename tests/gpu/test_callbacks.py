@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from ptcollect.interpreters.runtime import streams
+from ptcollect.engine.distributed import streams
 
 
 def test_a_callback_runs_even_if_the_device_has_failed(monkeypatch):

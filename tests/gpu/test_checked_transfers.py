@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import ptcollect as pc
+from tests.engine.distributed.test_checked_transfers import RIGHT, SHAPES, reshaped
 from tests.gpu.devices import DEVICE, allow_aborts, run_on_device
-from tests.interpreters.runtime.test_checked_transfers import RIGHT, SHAPES, reshaped
 
 
 @pc.reducer

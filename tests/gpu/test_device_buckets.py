@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.transforms import bucket_plan
+from ptcollect.transforms import bucketize as bucket_plan
 from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
 from tests.gpu.test_average import BACKEND, use_kernels
 

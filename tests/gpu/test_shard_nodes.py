@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.transfers import Transfer
-from ptcollect.interpreters.step import flat_traffic, host_cost
-from ptcollect.stages.comm import pieces
+from ptcollect.engine.call import flat_traffic, host_cost
+from ptcollect.engine.distributed.transfers import Transfer
+from ptcollect.stages.comm import chunk as pieces
 from tests.gpu import test_buckets_in_flight
 from tests.gpu.devices import DEVICE, ON_STANDINS, allow_aborts, run_on_device
 from tests.gpu.test_average import BACKEND, Net, draw, use_kernels

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import engine
-from ptcollect.stages.comm import pieces
+from ptcollect.engine.distributed import engine
+from ptcollect.stages.comm import chunk as pieces
 from tests.gpu.devices import (
     DEVICE,
     EMULATED,

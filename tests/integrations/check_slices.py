@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.harness.trainers import FRAMEWORKS
+from ptcollect.adapters import rollback as step_state
 from ptcollect.adapters.parameters import slices
-from ptcollect.adapters.watch import step_state
 from ptcollect.integrations.lightning import SyncCallback
 from tests.integrations.cases import cases, flatten, make_batch
 from tests.integrations.check_common import assert_resumes

@@ -25,7 +25,7 @@ import pytest
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime.threads import disable_preemption
+from ptcollect.engine.distributed.threads import disable_preemption
 from tests.support.pages import ROOT
 from tests.support.platforms import IS_LINUX, LOOPBACK, require_fork
 

@@ -10,8 +10,8 @@ import torch
 
 import ptcollect as pc
 from ptcollect.testing import check_pipeline
-from tests.interpreters.functional.test_derivatives import shift_right
-from tests.interpreters.functional.test_vmap import OVER_STEPS, find_mesh
+from tests.engine.functional.test_derivatives import shift_right
+from tests.engine.functional.test_vmap import OVER_STEPS, find_mesh
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, STATEFUL
 

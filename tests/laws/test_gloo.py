@@ -232,7 +232,7 @@ def test_weights_and_missing_leaves_match_the_simulator(rank: int, n: int):
 @on_ranks(2, 3, 4)
 def test_sends_and_receives_match_between_peers_in_a_deterministic_order(rank: int, n: int):
     # Batch order differed between ranks: pytorch#161324.
-    from ptcollect.interpreters.runtime import transfers
+    from ptcollect.engine.distributed import transfers
 
     os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"  # this test intercepts gloo's calls
     batches: list[list[tuple[str, int, int, int]]] = []

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.stages.comm import pieces
+from ptcollect.stages.comm import chunk as pieces
 from ptcollect.testing import check_pipeline
 from tests.laws.test_separate_scales import Net, assert_independent, draw, train_sharded
 from tests.support.combinations import by_pairs

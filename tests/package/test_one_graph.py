@@ -26,9 +26,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.fx.experimental.proxy_tensor import make_fx
 
 import ptcollect as pc
+from ptcollect.engine.functional import compiled
 from ptcollect.foundation import torch_internals
 from ptcollect.foundation.torch_internals import graphs
-from ptcollect.interpreters.functional import compiled
 from tests.support.ranks import on_ranks
 
 MEAN, SUM = pc.ring_reduce(), pc.ring_reduce("sum")

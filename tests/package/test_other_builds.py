@@ -11,12 +11,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.torch_version import TorchVersion
 
 import ptcollect as pc
+from ptcollect.engine.call.metrics import Meter, WaitTimer
+from ptcollect.engine.distributed import communicator
+from ptcollect.engine.distributed.streams import SideStreams
 from ptcollect.foundation.leaves import events
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.interpreters.runtime import communicator
-from ptcollect.interpreters.runtime.streams import SideStreams
-from ptcollect.interpreters.step.exposed_time import WaitTimer
-from ptcollect.interpreters.step.meter import Meter
 from ptcollect.measure.devices import get_device_id
 from tests.adapters.replicas import build_model, build_sgd, train
 from tests.elastic.test_rounds import Alone

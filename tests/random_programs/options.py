@@ -254,12 +254,11 @@ THEMES = {
 
 # With these, a few hundred elements take the paths of leaves with millions.
 TINY_THRESHOLDS = {
-    "ptcollect.stages.comm.pieces": {"PIECE": 64, "STREAM_PIECE": 256},
-    "ptcollect.stages.comm.bucket_io": {"_MIN_MEAN_LEAF": 16},
-    "ptcollect.stages.comm.output_choice": {"_MIN_UNPACKED": 64},
+    "ptcollect.stages.comm.chunk": {"PIECE": 64, "STREAM_PIECE": 256},
+    "ptcollect.stages.comm.bucket_io": {"_MIN_MEAN_LEAF": 16, "_MIN_UNPACKED": 64},
     "ptcollect.stages.comm.window": {"MIN_WINDOW": 2 << 20},
     "ptcollect.reducers.average": {"_BYTES_PER_RING_RANK": 256},
-    "ptcollect.adapters.watch.step_state": {"SMALL_MODEL": 0},
+    "ptcollect.adapters.rollback": {"SMALL_MODEL": 0},
 }
 EXPECTED_WARNINGS = (".*expected nodes of equal size", ".*the rule .* is never used")
 

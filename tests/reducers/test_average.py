@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.stages.comm import pieces
+from ptcollect.stages.comm import chunk as pieces
 from tests.support import oracle, tables
 from tests.support.codec_table import CODECS, Books, gradients, run, same_data
 from tests.support.gathering import at_rank_0

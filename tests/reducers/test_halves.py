@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
-from ptcollect.interpreters.step.meter import process_meter as meter
+from ptcollect.engine.call.metrics import process_meter as meter
 from tests.support.nodes import connect_nodes
 from tests.support.ranks import on_ranks
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.stages.comm import pieces
+from ptcollect.stages.comm import chunk as pieces
 from tests.support import oracle
 from tests.support.hops import draw_values
 from tests.support.ranks import on_ranks

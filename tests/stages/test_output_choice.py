@@ -12,15 +12,13 @@ import torch
 import ptcollect as pc
 from ptcollect.codecs.cast import Cast
 from ptcollect.kernels import gpu, library
-from ptcollect.stages.comm.bucket_io import Bucket
+from ptcollect.stages.comm.bucket_io import Bucket, choose_output
 from ptcollect.stages.comm.chunk import Access
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.nonfinite import NonFinite
-from ptcollect.stages.comm.output_choice import choose_output
 from ptcollect.stages.comm.requests import About
-from ptcollect.stages.comm.residual import Residuals
-from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.comm.residual import ResidualReuse, Residuals
 from tests.support.unusual_codecs import by_largest, derive
 
 C = pc.codecs

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.support.pages import PAGES, ROOT, read_blocks
 
 STAGES = tuple(f"ptcollect/{name}/" for name in ("codecs", "kernels", "recipes", "reducers", "stages", "transforms"))
-ENGINE = tuple(f"ptcollect/{name}" for name in ("interpreters/dispatch", "interpreters/runtime/", "interpreters/step/"))
+ENGINE = tuple(f"ptcollect/{name}" for name in ("engine/dispatch", "engine/distributed/", "engine/call/"))
 SHARED_BY_STAGES = "ptcollect/stages/"
 """The code through which every stage reaches the engine. It gets the tests of both."""
 COMMANDS = ("ptcollect/commands/", "ptcollect/__main__.py")

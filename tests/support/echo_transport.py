@@ -20,8 +20,8 @@ import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg  # noqa: F401  (it makes the backend "fake" known)
 from torch import Tensor
 
+from ptcollect.engine.distributed.transports import choice
 from ptcollect.foundation.torch_internals import groups
-from ptcollect.interpreters.runtime.transports import choice
 
 
 @dataclass

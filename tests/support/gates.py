@@ -4,8 +4,10 @@ import warnings
 from contextlib import ExitStack
 from unittest import mock
 
+from ptcollect.engine.distributed import driver as watchdog
+from ptcollect.engine.distributed import gate
+from ptcollect.engine.distributed import gate as notices
 from ptcollect.foundation.torch_internals.flight_recorder import count_unrecorded_operations
-from ptcollect.interpreters.runtime import gate, notices, watchdog
 
 
 def hasten_notices():

@@ -19,7 +19,7 @@ def launch_as(variables, host="one machine"):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
     with (
         mock.patch.dict(os.environ, environment | variables, clear=True),
-        mock.patch("ptcollect.interpreters.runtime.nodes.socket", mock.Mock(socket, gethostname=lambda: host)),
+        mock.patch("ptcollect.engine.distributed.nodes.socket", mock.Mock(socket, gethostname=lambda: host)),
     ):
         yield
 

@@ -27,7 +27,7 @@ ALSO = {
     "adapters": "foundation/state",
     "codecs": "laws/test_conservation.py",
     "foundation": "adapters",
-    "interpreters": "laws adapters",
+    "engine": "laws adapters",
     "measure": "commands",
     "reducers": "laws",
     "stages": "laws transforms",

@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.engine.distributed.threads import in_thread
 
 
 class Relay:

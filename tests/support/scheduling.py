@@ -11,15 +11,15 @@ WAITING = (
     "tests/commands/test_commands.py",
     "tests/docs/test_hook_mistakes.py",
     "tests/elastic/",
-    "tests/interpreters/runtime/test_failures.py",
-    "tests/interpreters/runtime/test_sockets.py",
+    "tests/engine/distributed/test_failures.py",
+    "tests/engine/distributed/test_sockets.py",
 )
 PARALLEL = ("tests/adapters/", "tests/gpu/", "tests/integrations/", "tests/foundation/state/")
 # On a CUDA build of torch, `spmd` stops forking after a compilation and a backward pass, which is much slower.
 FORKING = (
-    "ptcollect/interpreters/functional/spmd.py",
+    "ptcollect/engine/functional/spmd.py",
     "tests/examples/test_examples.py",
-    "tests/interpreters/functional/test_spmd.py",
+    "tests/engine/functional/test_spmd.py",
 )
 
 

@@ -43,7 +43,7 @@ NEVER_THINNED = (
     "adapters/test_guard_quiet.py::test_local_steps_send_nothing",
     "adapters/test_hsdp_overlap.py::test_replica_equality_check_hashes_each_weight_at_most_once",
     "adapters/test_work_per_parameter.py",
-    "interpreters/planning/test_clusters.py::test_on_nccl_the_launches_and_the_host_time_do_not_grow_with_the_nodes",
+    "engine/simulation/test_clusters.py::test_on_nccl_the_launches_and_the_host_time_do_not_grow_with_the_nodes",
     "laws/test_cost_guard.py",
 )
 """The tests that may have no entry, because each of their cases guards something else."""

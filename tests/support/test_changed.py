@@ -18,7 +18,7 @@ BELONGING = {
     "examples": ("ptcollect/adapters/ddp/hook", "tests/examples"),
     "page with a program": ("ptcollect/adapters/ddp/hook", "tests/elastic/test_guide.py"),
     "page with a command": ("ptcollect/commands/plan_table", "tests/docs/test_shell_blocks.py"),
-    "page with plan's output": ("ptcollect/interpreters/planning/plan", "tests/commands/test_plan_table.py"),
+    "page with plan's output": ("ptcollect/engine/simulation/plan", "tests/commands/test_plan_table.py"),
     "test": ("tests/codecs/test_stacks", "tests/codecs/test_stacks.py"),
     "support file": ("tests/support/costs", "tests/laws/test_cost_guard.py"),
     "support file of a support file": ("tests/support/gloo_race", "tests/adapters/test_ddp.py"),
@@ -35,9 +35,9 @@ def test_a_changed_file_selects_the_tests_that_belong_to_it(rule):
 @pytest.mark.parametrize(
     "name",
     [
-        "interpreters/dispatch",
-        "interpreters/runtime/transports/gloo",
-        "interpreters/step/during_backward",
+        "engine/dispatch",
+        "engine/distributed/transports/gloo",
+        "engine/call/during_backward",
         "stages/comm/buckets",
         "stages/pipeline_internals",
     ],

@@ -11,9 +11,9 @@ import optree
 import torch
 
 import ptcollect as pc
-from ptcollect.interpreters.planning.cluster import Cluster
-from ptcollect.interpreters.step import schedule
-from ptcollect.interpreters.step.order import Order
+from ptcollect.engine.call import scheduler as schedule
+from ptcollect.engine.call.order import Order
+from ptcollect.engine.simulation.cluster import Cluster
 from ptcollect.stages.comm import buckets, window
 from ptcollect.stages.traits import Traits
 from tests.random_programs import options as programs

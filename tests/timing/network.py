@@ -12,8 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-from ptcollect.stages.comm.collectives import Collective
-from ptcollect.stages.comm.requests import AllReduce, Packet
+from ptcollect.stages.comm.requests import AllReduce, Collective, Packet
 
 
 class Meaning(NamedTuple):

@@ -11,15 +11,15 @@ import pytest
 import torch
 
 import ptcollect as pc
+from ptcollect.engine.call.arrivals import Arrivals
+from ptcollect.engine.call.order import Order, choose_order
+from ptcollect.engine.call.scheduler import TAG_LIMIT, compute_tag
+from ptcollect.engine.call.usage import Usage
+from ptcollect.engine.distributed.driver import Driver
+from ptcollect.engine.distributed.transfers import FromBackward, Transfer
+from ptcollect.engine.simulation.cluster import Cluster
 from ptcollect.foundation.heap import list_classes
 from ptcollect.foundation.value import is_own_code
-from ptcollect.interpreters.planning.cluster import Cluster
-from ptcollect.interpreters.runtime.driver import Driver
-from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
-from ptcollect.interpreters.step.arrivals import Arrivals
-from ptcollect.interpreters.step.order import Order, choose_order
-from ptcollect.interpreters.step.tags import TAG_LIMIT, compute_tag
-from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.requests import About, Arrival, Exchange, Fork
 from ptcollect.transforms.linear import Linear
 from tests.random_programs.custom_stages import average_part, list_peers, root_avg

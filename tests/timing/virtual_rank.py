@@ -3,18 +3,17 @@
 import random
 from collections import deque
 
+from ptcollect.engine.call.arrivals import Arrivals
+from ptcollect.engine.call.caller import Caller
+from ptcollect.engine.call.loss_scale import read_options
+from ptcollect.engine.call.order import Order, choose_order
+from ptcollect.engine.call.phases import CallSteps
+from ptcollect.engine.call.scheduler import drive
+from ptcollect.engine.call.usage import CHANGED, Prediction, Usage, UsageHistory
+from ptcollect.engine.simulation.network import members
 from ptcollect.foundation.leaves.gradients import run_deferred
-from ptcollect.interpreters.planning.network import members
-from ptcollect.interpreters.step.arrivals import Arrivals
-from ptcollect.interpreters.step.call import CallSteps
-from ptcollect.interpreters.step.caller import Caller
-from ptcollect.interpreters.step.loss_scale import read_options
-from ptcollect.interpreters.step.order import Order, choose_order
-from ptcollect.interpreters.step.schedule import drive
-from ptcollect.interpreters.step.usage import CHANGED, Prediction, Usage
-from ptcollect.interpreters.step.usage_history import UsageHistory
 from ptcollect.stages.comm.requests import Arrival
-from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.comm.residual import ResidualReuse
 
 CALLERS = ("direct call", "DDP hook", "gradient hooks", "early call of HSDP")
 

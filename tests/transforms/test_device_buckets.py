@@ -6,8 +6,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.transforms.bucket_plan import choose_device_cap
-from ptcollect.transforms.bucketize import Bucketize
+from ptcollect.transforms.bucketize import Bucketize, choose_device_cap
 
 MIB = 1 << 20
 SQRT8, PLAIN, SMALL = pc.compress("sqrt8"), pc.bucketize(), pc.bucketize(8 * MIB)

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.stages.comm import pieces
+from ptcollect.stages.comm import chunk as pieces
 from tests.support.codec_table import CODECS, same_data
 
 NODE_SIZE = 2

@@ -89,9 +89,7 @@ class Peak(TorchDispatchMode):
 
 
 def test_a_step_never_holds_all_residuals_unpacked(monkeypatch):
-    monkeypatch.setattr(
-        "ptcollect.interpreters.step.call.choose_window", lambda *_: 2 << 20
-    )  # scaled down with the model
+    monkeypatch.setattr("ptcollect.engine.call.phases.choose_window", lambda *_: 2 << 20)  # scaled down with the model
     tree = {str(i): torch.randn(1 << 15) for i in range(24)}
     wide = 24 * 4 << 15  # bytes
     for store, most in ((None, 2.1), ("bf16", 1.2), ("int8", 0.75)):

@@ -10,7 +10,7 @@ from typing import Any
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.attachment import AttachArguments, Attachment
-from ptcollect.adapters.ddp.buckets import find_managed
+from ptcollect.adapters.ddp.binding import find_managed
 from ptcollect.adapters.ddp.control import replace_all_reduce
 from ptcollect.adapters.ddp.hook import DDPHook, build_hook
 from ptcollect.adapters.model.layout import ModelLayout

@@ -9,12 +9,12 @@ from ptcollect.adapters.ddp.binding import Binding
 from ptcollect.adapters.ddp.finalization import defer_to_finalization
 from ptcollect.adapters.ddp.waited_pass import WaitedBucket, WaitedPass
 from ptcollect.adapters.handle import GradientHandle
+from ptcollect.engine.call.caller import Caller
+from ptcollect.engine.call.metrics import record_unknown_wait
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_finalizes_manually, ddp_hooks
-from ptcollect.interpreters.step.caller import Caller
-from ptcollect.interpreters.step.exposed_time import record_unknown_wait
 
 
 class PassTracker:

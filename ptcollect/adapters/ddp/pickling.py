@@ -8,11 +8,10 @@ from typing import Any
 
 import torch.distributed as dist
 
+from ptcollect.engine.call.metrics import Meter, Traffic
+from ptcollect.engine.call.usage import Usage
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.options import RunOptions
-from ptcollect.interpreters.step.meter import Meter
-from ptcollect.interpreters.step.traffic import Traffic
-from ptcollect.interpreters.step.usage import Usage
 
 HOOK_FORMAT = 7
 """The format of `DDPHook.__getstate__`. Up to format 6, a pickle held the hook's attributes, and no number."""

@@ -18,15 +18,15 @@ from torch import Tensor
 from torch.futures import Future
 
 from ptcollect.adapters.ddp.backward_pass import BackwardPass
+from ptcollect.engine.call.arrivals import UNSEEN_WAIT, Arrivals, is_any_open
+from ptcollect.engine.call.usage import Usage
+from ptcollect.engine.call.void_steps import choose_fill
+from ptcollect.engine.distributed.engine import list_passes, start_in_backward
+from ptcollect.engine.distributed.process_groups import members_of
+from ptcollect.engine.distributed.streams import StreamFuture
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.layout import State, merge_partition_states
-from ptcollect.interpreters.runtime.engine import list_passes, start_in_backward
-from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.runtime.streams import StreamFuture
-from ptcollect.interpreters.step.arrivals import UNSEEN_WAIT, Arrivals, is_any_open
-from ptcollect.interpreters.step.usage import Usage
-from ptcollect.interpreters.step.void_steps import choose_fill
 
 
 class WaitedBucket(BackwardPass):

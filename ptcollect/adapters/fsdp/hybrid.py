@@ -23,14 +23,14 @@ from ptcollect.adapters.fsdp.stages import find_holders
 from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
 from ptcollect.adapters.model.arguments import name_parameters
 from ptcollect.adapters.model.replicas import align_replicas
+from ptcollect.engine.call.resume import resolve_rank_state
+from ptcollect.engine.distributed.control import find_flags
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.state.formats import drop_owner, list_shards, make_state, read_shard
 from ptcollect.foundation.state.layout import Keeper, State
 from ptcollect.foundation.state.partial import name_partial
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
-from ptcollect.interpreters.runtime.control import find_flags
-from ptcollect.interpreters.step.resume import resolve_rank_state
 
 
 class HybridSync(FSDPSync):

@@ -9,14 +9,14 @@ from ptcollect.adapters.fsdp.residuals import count_holders
 from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
 from ptcollect.adapters.handle import GradientHandle
 from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.engine.call.caller import Caller
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.distributed.engine import send_control
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.modules import drop_frozen
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.fsdp import count_running_stage_ranks
 from ptcollect.foundation.torch_internals.models import root_mesh
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.step.caller import Caller
-from ptcollect.interpreters.step.control import Control
 
 
 def check_drift(handle: GradientHandle, layout: ModelLayout, names: dict[int, str], unmanaged: Leaves) -> None:

@@ -13,6 +13,10 @@ from ptcollect.adapters.fsdp.collectives import count_padded
 from ptcollect.adapters.fsdp.pipelines import keeps_only_residuals
 from ptcollect.adapters.fsdp.unmanaged import DENSE
 from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.dispatch import run_for_adapter
+from ptcollect.engine.distributed.control import find_flags
+from ptcollect.engine.distributed.engine import send_control
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
@@ -20,10 +24,6 @@ from ptcollect.foundation.state.formats import read_world_size
 from ptcollect.foundation.state.layout import Keeper, State
 from ptcollect.foundation.state.partial import complete_residuals, name_partial, read_path
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
-from ptcollect.interpreters.dispatch import run_for_adapter
-from ptcollect.interpreters.runtime.control import find_flags
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.step.control import Control
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline

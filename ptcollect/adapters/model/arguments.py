@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 
 from ptcollect.adapters.model.fsdp_modules import reshard
+from ptcollect.engine.functional.ranks import active_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.modules import parameters_of, without_wrappers
 from ptcollect.foundation.leaves.tree import ROOT, name_leaves
 from ptcollect.foundation.options import RunOptions, refuse_unknown_options
 from ptcollect.foundation.torch_internals.func import in_transform
-from ptcollect.interpreters.functional.ranks import active_ranks
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unpaired_halves import refuse_unpaired_half

@@ -16,6 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from ptcollect.adapters.model.deepspeed import SWITCH_TO_FSDP2, check_deepspeed
 from ptcollect.adapters.model.layout import Claim, ModelLayout, find_ddp_ranks, find_routes
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
+from ptcollect.engine.call.shards import check_shards_not_averaged
+from ptcollect.engine.distributed.process_groups import members_of
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.modules import ddp_of
@@ -23,8 +25,6 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.models import ddp_steps_in_backward
 from ptcollect.foundation.torch_internals.optimizers import is_zero
-from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.step.shards import check_shards_not_averaged
 from ptcollect.stages.pipeline import Pipeline
 
 MARK_RANK_LOCAL = (

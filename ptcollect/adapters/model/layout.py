@@ -17,6 +17,7 @@ from ptcollect.adapters.model.arguments import Parameters, name_parameters
 from ptcollect.adapters.model.fsdp_modules import find_added, find_units, fsdp_modules
 from ptcollect.adapters.model.ranks import find_ranks_along, ranks_of
 from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wrapper
+from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.buffers import find_ignored
 from ptcollect.foundation.leaves.dtensors import is_dtensor
@@ -30,7 +31,6 @@ from ptcollect.foundation.torch_internals.models import (
     ddp_hooks,
     list_replicate_excluded,
 )
-from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent

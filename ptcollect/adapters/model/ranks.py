@@ -9,11 +9,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from ptcollect.engine.distributed.engine import connect
+from ptcollect.engine.distributed.process_groups import Members, members_of
 from ptcollect.foundation.leaves.dtensors import count_shards
 from ptcollect.foundation.options import Group, Peers
 from ptcollect.foundation.torch_internals import exists
-from ptcollect.interpreters.runtime.engine import connect
-from ptcollect.interpreters.runtime.process_groups import Members, members_of
 from ptcollect.stages.pipeline import Pipeline
 
 

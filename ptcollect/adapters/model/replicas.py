@@ -13,15 +13,15 @@ from torch.nn.parameter import is_lazy
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
 from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
+from ptcollect.engine.call.caller import Caller
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.call.metrics import Meter
+from ptcollect.engine.dispatch import run_for_adapter
+from ptcollect.engine.distributed.engine import send_control
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.pinned import copy_to_devices
 from ptcollect.foundation.leaves.tree import Leaves, flatten
 from ptcollect.foundation.options import Group, RunOptions
-from ptcollect.interpreters.dispatch import run_for_adapter
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.step.caller import Caller
-from ptcollect.interpreters.step.control import Control
-from ptcollect.interpreters.step.meter import Meter
 from ptcollect.reducers.average import average
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.reducers.replicas import SameEverywhere, describe_differences

@@ -10,9 +10,9 @@ from ptcollect.adapters.model.ranks import drop_shard_dims
 from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
 from ptcollect.adapters.parameters.weights import WeightSync
 from ptcollect.adapters.transfer import broadcast_entries
+from ptcollect.engine.distributed.control import gather_counts
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import local
-from ptcollect.interpreters.runtime.control import gather_counts
 
 _ADVICE = "to resume exactly, save handle.state_dict() with gather=True, which first brings all ranks to the same step"
 

@@ -13,14 +13,13 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from ptcollect.adapters.checks.ignored_weights import ignores_weights
+from ptcollect.adapters.parameters.step_counter import PassCounter
 from ptcollect.adapters.parameters.weights import WeightSync
-from ptcollect.adapters.watch.ignored_weights import ignores_weights
-from ptcollect.adapters.watch.passes import PassCounter
+from ptcollect.engine.distributed.control import create_gate, find_flags
+from ptcollect.engine.distributed.gate import Gate, Obstacle, Progress
 from ptcollect.errors import CallMismatchError, PipelineError, PtcollectError
 from ptcollect.foundation.torch_internals import count_collectives
-from ptcollect.interpreters.runtime.control import create_gate, find_flags
-from ptcollect.interpreters.runtime.gate import Gate
-from ptcollect.interpreters.runtime.notices import Obstacle, Progress
 from ptcollect.transforms.parameters.local_steps import find_send_step, sends_in_background
 
 _LEAST_PATIENCE = 16  # steps by which even a short round may be postponed

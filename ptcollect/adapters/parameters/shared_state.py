@@ -15,9 +15,9 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from ptcollect.engine.distributed.transports.arena import OfferedFile, map_offered_file
 from ptcollect.foundation.leaves.pinned import copy_to_host
 from ptcollect.foundation.state.slices import Keys, Slice
-from ptcollect.interpreters.runtime.transports.memory_file import OfferedFile, map_offered_file
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_rank, gather_bytes, make_control_comm
 

@@ -8,6 +8,9 @@ from ptcollect.adapters.checkpoint import make_checkpoint
 from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.model.replicas import combine_tensors
 from ptcollect.adapters.parameters.slices import Slices, cut_slice
+from ptcollect.engine.call.resume import resolve_rank_state
+from ptcollect.engine.distributed.control import find_flags
+from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import list_shards, read_shard
@@ -21,9 +24,6 @@ from ptcollect.foundation.state.slices import (
     move_slices_to_band,
     request_slices,
 )
-from ptcollect.interpreters.runtime.control import find_flags
-from ptcollect.interpreters.runtime.process_groups import axes_of
-from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.migrations.states import migrate_stages
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain

@@ -12,6 +12,9 @@ from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import connect_ranks
 from ptcollect.adapters.model.replicas import align_replicas, find_differences
+from ptcollect.engine.call.control import Control
+from ptcollect.engine.distributed.control import gather_counts
+from ptcollect.engine.distributed.engine import send_control
 from ptcollect.foundation.leaves.buffers import drop_buffers_of, select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import local
@@ -19,9 +22,6 @@ from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.models import collect_parameter_ids
-from ptcollect.interpreters.runtime.control import gather_counts
-from ptcollect.interpreters.runtime.engine import send_control
-from ptcollect.interpreters.step.control import Control
 from ptcollect.transforms.parameters.local_steps import count_steps_to_sync
 
 

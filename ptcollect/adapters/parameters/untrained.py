@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.adapters.watch.optimizer_steps import list_parameters
+from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.tree import Leaves

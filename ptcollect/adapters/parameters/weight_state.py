@@ -15,7 +15,9 @@ from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.parameters.sliced_state import load_slices, restart_gaps, save_slices
 from ptcollect.adapters.parameters.slices import Slices, can_slice, choose_slices
 from ptcollect.adapters.parameters.tracked_weights import TrackedWeights, compute_frozen_checksums
-from ptcollect.adapters.watch.step_state import is_large
+from ptcollect.adapters.rollback import is_large
+from ptcollect.engine.call.resume import resolve_rank_state
+from ptcollect.engine.distributed.engine import release_prefetched
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.modules import drop_frozen
@@ -31,8 +33,6 @@ from ptcollect.foundation.state.slices import (
     refuse_slices,
     request_slices,
 )
-from ptcollect.interpreters.runtime.engine import release_prefetched
-from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.transforms.parameters.diloco import OuterRounds
 from ptcollect.transforms.parameters.local_steps import find_delay
 from ptcollect.transforms.parameters.offload import move_to_cpu

@@ -8,6 +8,9 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import Unpack
 
+from ptcollect.adapters.checks.call_check import find_call_check
+from ptcollect.adapters.checks.drift import DriftCheck
+from ptcollect.adapters.checks.dropped_state import note_step
 from ptcollect.adapters.handle import NO_STATE, require_state
 from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, read_gradient_pipeline
 from ptcollect.adapters.model.conflicts import check_conflicts, refuse_dtensor_shards
@@ -15,9 +18,10 @@ from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.model.replicas import compare_replicas, find_differences
 from ptcollect.adapters.model.rules import check_model_rules
-from ptcollect.adapters.watch.call_check import find_call_check
-from ptcollect.adapters.watch.drift import DriftCheck
-from ptcollect.adapters.watch.dropped_state import note_step
+from ptcollect.engine.call.caller import AUXILIARY, Caller
+from ptcollect.engine.dispatch import run_for_adapter
+from ptcollect.engine.distributed.engine import get_compared_parameters
+from ptcollect.engine.functional.crossings import refuse_weighted_crossing
 from ptcollect.errors import PipelineError, TreeMismatchError, warn_caller
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
@@ -26,10 +30,6 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
-from ptcollect.interpreters.dispatch import run_for_adapter
-from ptcollect.interpreters.functional.crossings import refuse_weighted_crossing
-from ptcollect.interpreters.runtime.engine import get_compared_parameters
-from ptcollect.interpreters.step.caller import AUXILIARY, Caller
 from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 

@@ -15,9 +15,9 @@ import torch.distributed as dist
 
 import ptcollect
 from ptcollect.commands.diagnostics.launch import Launch
-from ptcollect.interpreters.runtime.interfaces import find_address
-from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
-from ptcollect.interpreters.runtime.nodes import identify_machine, read_placement
+from ptcollect.engine.distributed.addresses import find_address
+from ptcollect.engine.distributed.launchers import NO_LAUNCHER, find_launcher
+from ptcollect.engine.distributed.nodes import identify_machine, read_placement
 from ptcollect.kernels.dispatch import describe_kernels
 from ptcollect.measure.devices import CPU, find_gpu_type
 

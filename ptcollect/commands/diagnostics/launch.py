@@ -12,9 +12,9 @@ from typing import Any
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from ptcollect.commands.diagnostics.finding import Finding
+from ptcollect.engine.distributed.launchers import NO_LAUNCHER, find_launcher
+from ptcollect.engine.distributed.routes import resolve_name
 from ptcollect.foundation.torch_internals.groups import create_local_store, open_tcp_store
-from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
-from ptcollect.interpreters.runtime.routes import resolve_name
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 _HOW_TO_LAUNCH = (

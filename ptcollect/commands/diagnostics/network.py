@@ -18,12 +18,12 @@ from torch.testing import assert_close
 import ptcollect as pc
 from ptcollect.commands.diagnostics.finding import Finding
 from ptcollect.commands.diagnostics.meeting import POLL_SECONDS, Meeting, RankReport
-from ptcollect.interpreters.runtime.connecting import GLOO_ADVICE, GlooAttempt, await_transport
-from ptcollect.interpreters.runtime.engine import describe_transport
-from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.runtime.transports.choice import connect_host
-from ptcollect.interpreters.runtime.transports.nccl_failures import find_local_fix
-from ptcollect.interpreters.runtime.transports.transport import Transport, first_line
+from ptcollect.engine.distributed.connecting import GLOO_ADVICE, GlooAttempt, await_transport
+from ptcollect.engine.distributed.engine import describe_transport
+from ptcollect.engine.distributed.process_groups import members_of
+from ptcollect.engine.distributed.transports.choice import connect_host
+from ptcollect.engine.distributed.transports.nccl import find_local_fix
+from ptcollect.engine.distributed.transports.transport import Transport, first_line
 from ptcollect.kernels import self_check
 from ptcollect.measure.devices import get_device_id
 from ptcollect.measure.tournament import schedule_round_robin

@@ -17,9 +17,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 import ptcollect as pc
+from ptcollect.engine.call.resume import resolve_rank_state as resumed_state
 from ptcollect.foundation.state.checkpoint import own_part, pack_checkpoint
 from ptcollect.foundation.state.slots import Slot
-from ptcollect.interpreters.step.resume import resolve_rank_state as resumed_state
 from tests.support.codec_table import CODECS, feedback, gradients, residuals, run, same_data
 from tests.support.ranks import on_ranks
 from tests.support.ranks import run as run_on_ranks

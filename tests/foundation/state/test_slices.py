@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
-from ptcollect.adapters.watch import step_state
+from ptcollect.adapters import rollback as step_state
 from ptcollect.foundation.state.formats import FORMAT
 from ptcollect.integrations.parts import load_parts, save_part
 from tests.adapters import replicas

@@ -12,8 +12,8 @@ import numpy as np
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.adapters import rollback as step_state
 from ptcollect.adapters.parameters import slices
-from ptcollect.adapters.watch import step_state
 from tests.support import ranks
 from tests.support.gates import hasten_notices
 from tests.support.lifecycles.mesh_subjects import (

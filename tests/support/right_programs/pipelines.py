@@ -13,8 +13,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.testing import assert_close
 
 import ptcollect as pc
-from ptcollect.interpreters.planning.speed import Speeds
-from ptcollect.interpreters.runtime import connecting
+from ptcollect.engine.distributed import connecting
+from ptcollect.engine.simulation.speed import Speeds
 from ptcollect.testing import check_pipeline
 from tests.support.copied_stages import direct_avg, e5m2, one_scale
 from tests.support.nodes import connect_nodes

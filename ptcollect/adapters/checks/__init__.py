@@ -1,0 +1,1 @@
+"""Checks of the training loop. They can raise or warn, and change no result."""

@@ -1,1 +1,0 @@
-"""Interpreters, which perform a pipeline's requests on real ranks, in a simulation, or under `torch.func`."""
