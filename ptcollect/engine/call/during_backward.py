@@ -31,7 +31,7 @@ class DuringBackward(Pipeline):
     result.
 
     The set of used parameters is guessed, and `inner` is rerun if the guess was wrong. Stages have no side effects, so
-    a rerun costs traffic but does not change the result. `usage_history.py` chooses the guess.
+    a rerun costs traffic but does not change the result. `UsageHistory` chooses the guess.
     """
 
     inner: Pipeline

@@ -45,7 +45,7 @@ class Task:
     coroutine: Coroutine[Any, Any, Any]
     position: Position = ()
     tag: int = 0
-    """Distinguishes the messages of concurrent tasks; see `tags.py`."""
+    """Distinguishes the messages of concurrent tasks."""
     parent: _Join | None = None
     index: int = 0
     size: int = 0
