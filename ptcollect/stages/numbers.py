@@ -44,11 +44,15 @@ def restore_numbers(results: Leaves, numbers: Mapping[str, Any]) -> dict[str, An
 
 def find_reducers(pipeline: Any, path: str) -> Iterator[Any]:
     """Yield the reducers that the leaf at `path` passes through."""
+    return (part for part in follow_leaf(pipeline, path) if part.sends)
+
+
+def follow_leaf(pipeline: Any, path: str) -> Iterator[Any]:
+    """Yield `pipeline`, and the nested pipelines that the leaf at `path` passes through."""
     children = pipeline.children()
     if pipeline.routes_by_path:
         parts = pipeline.split_paths([path], allows_unmatched=True)
         children = [child for child, part in zip(children, parts, strict=True) if part]
-    if pipeline.sends:
-        yield pipeline
+    yield pipeline
     for child in children:
-        yield from find_reducers(child, path)
+        yield from follow_leaf(child, path)

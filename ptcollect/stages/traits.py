@@ -24,6 +24,10 @@ class Traits(Generic[P]):
         self.has_capture = False
         """Whether custom code reads a tensor with a derivative beside its arguments; see `start_watch`."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Start anew in a copy of a custom pipeline, whose pickle thus names no internal class."""
+        return getattr, (self._pipeline, "_traits")
+
     # Its stages.
 
     @cached_property

@@ -1,7 +1,8 @@
 """The mean of an integer tensor, which is a float as in JAX.
 
 Such a leaf, a *counter*, is averaged in float64. As any integer, it is sent exactly, enters no state and no norm, and
-passes by the transforms that approximate gradients. Custom stages still see it as an integer.
+passes by the transforms that approximate gradients. A leaf that passes through a custom map or
+transform is no counter: that code was written for its dtype, so its mean is rounded.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.global_norm import ClipByGlobalNorm
-from ptcollect.stages.numbers import find_reducers
+from ptcollect.stages.numbers import follow_leaf
 from ptcollect.stages.partition import Partition
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
@@ -40,7 +41,9 @@ def find_counters(pipeline: Pipeline, leaves: Mapping[str, Tensor]) -> dict[str,
 
 
 def _is_averaged(pipeline: Pipeline, path: str) -> bool:
-    return any(map(_takes_mean, find_reducers(pipeline, path)))
+    parts = list(follow_leaf(pipeline, path))
+    has_custom_stage = any((part.wrapper or part).runs_user_code for part in parts if not part.sends)
+    return not has_custom_stage and any(_takes_mean(part) for part in parts if part.sends)
 
 
 def _takes_mean(reducer: Pipeline) -> bool:
@@ -53,11 +56,8 @@ def _choose_dtype(leaf: Tensor) -> torch.dtype:
     return torch.float64 if leaf.dtype == torch.int64 and not leaf.is_mps else torch.float32
 
 
-def average_counters(pipeline: Pipeline, counters: frozenset[str], step: int, weight: float | None) -> Pipeline:
+def average_counters(pipeline: Pipeline, counters: frozenset[str], step: int) -> Pipeline:
     """Return `pipeline`, with the same state, in a form that returns the leaves `counters` as exact floats."""
-    has_custom_stage = any(stage.runs_user_code and not stage.sends for stage in pipeline.all_stages())
-    if has_custom_stage and weight is None:  # an integer cannot be weighted
-        return _BesideIntegers(pipeline, _keep_means(pipeline, step), counters)
     return Chain((_Widen(counters), _route_counters(pipeline, counters, step, has_codec=False)))
 
 
@@ -100,41 +100,17 @@ def _keep_means(pipeline: Pipeline, step: int) -> Pipeline:
     return pipeline if pipeline.sends or pipeline.elementwise else Chain(())
 
 
-def _widen_leaves(tree: Leaves, counters: frozenset[str]) -> Leaves:
-    """Return the leaves `counters` in the dtype in which they are averaged. MPS has no float64."""
-    return {path: x.to(torch.float32 if x.is_mps else torch.float64) for path, x in tree.items() if path in counters}
-
-
 @dataclass(frozen=True, repr=False)
 class _Widen(Pipeline):
+    """Converts the leaves `counters` to the dtype in which they are averaged. MPS has no float64."""
+
     leafwise = True
 
     counters: frozenset[str]
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        return tree | _widen_leaves(tree, self.counters), state
-
-
-@dataclass(frozen=True, repr=False)
-class _BesideIntegers(Pipeline):
-    """Runs `inner` on integers, and replaces each mean that its custom stages have left alone with that of `exact`."""
-
-    inner: Pipeline
-    exact: Pipeline
-    counters: frozenset[str]
-
-    def children(self) -> tuple[Pipeline, ...]:
-        return self.exact, self.inner
-
-    def with_children(self, children: Sequence[Pipeline]) -> Pipeline:
-        return _BesideIntegers(children[1], children[0], self.counters)
-
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        means, _ = await self.exact.apply(_widen_leaves(tree, self.counters), (), context)
-        results, state = await self.inner.apply(tree, state, context)
-        for path, rounded in _widen_leaves(results, self.counters).items():
-            means[path] = torch.where((means[path] - rounded).abs() < 1, means[path], rounded)
-        return results | means, state
+        wide = {path: tree[path].to(torch.float32 if tree[path].is_mps else torch.float64) for path in self.counters}
+        return tree | wide, state
 
 
 @dataclass(frozen=True, repr=False)

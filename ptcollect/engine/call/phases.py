@@ -331,7 +331,7 @@ class CallSteps:
                 paths = frozenset(self._expect_leaves(inputs.leaves))
                 pipeline = refuse_hidden_overflows(pipeline, paths, context.step, weight)
         if self.counters:
-            pipeline = average_counters(pipeline, frozenset(self.counters), context.step, weight)
+            pipeline = average_counters(pipeline, frozenset(self.counters), context.step)
         if weight is not None and not self.is_local_step:
             pipeline = apply_sample_weight(pipeline, weight, inputs.sent)
         if loss_scale is not None:

@@ -63,7 +63,8 @@ def _raise_cut(*_: object) -> NoReturn:
 
 
 _BACKWARD_PASSES = (Tensor.backward, torch.autograd.backward, torch.autograd.grad)
-_RESETS = (Tensor.detach_, Tensor.requires_grad_, Tensor.requires_grad.__set__, Tensor.zero_, Tensor.fill_)  # type: ignore[attr-defined]
+_OVERWRITES = (Tensor.zero_, Tensor.fill_, Tensor.copy_, Tensor.normal_, Tensor.uniform_)
+_RESETS = (*_OVERWRITES, Tensor.detach_, Tensor.requires_grad_, Tensor.requires_grad.__set__)  # type: ignore[attr-defined]
 
 
 class CutTensor(Tensor):
@@ -80,7 +81,7 @@ class CutTensor(Tensor):
         with suspend_subclasses():
             result = function(*args, **kwargs)
             is_recorded = (torch.is_grad_enabled() or in_custom_forward()) and not in_transform()
-            if function in _RESETS and not _is_any_cut(args[1:]):
+            if function in _RESETS and not _is_any_cut((*args[1:], *kwargs.values())):
                 args[0].__class__ = Tensor
             elif is_recorded and _is_any_cut(select_operands(function, args, kwargs)):
                 _mark_outputs(args[0] if function is Tensor.__setitem__ else result, (args, kwargs))

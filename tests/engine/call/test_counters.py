@@ -16,19 +16,14 @@ async def pass_on(tree, reduce):
     return await reduce(tree)
 
 
-@pc.transform(init=torch.zeros_like, consensus=True, leafwise=True)
-async def add_previous(tree, reduce, state):
-    return await reduce({path: g + state[path] if g.is_floating_point() else g for path, g in tree.items()}), tree
-
-
 PIPELINES = [
     MEAN,
     *map(pc.parse, ["sqrt4", "topk", "low_rank"]),
     pc.chain(pc.momentum(0.5), pc.all_reduce(), pc.clip_by_global_norm(0.1), pc.momentum(0.5)),
     pc.chain(pc.shard(), pc.compress("int4"), pc.ring_reduce()),
     pc.chain(pc.tiles(), pc.compress("int8"), pc.all_to_all_avg()),
-    pc.chain(pc.compress("sign"), pass_on(), pc.stateless(dict), pc.all_gather_avg()),
-    pc.chain(add_previous(), MEAN),
+    pc.chain(pc.compress("sign"), pc.all_gather_avg()),
+    pc.partition({"w": pc.chain(pass_on(), MEAN), "*": MEAN}),
     pc.chain(pc.skip_nonfinite(), pc.piecewise({0: "dense", 1: "int8"})),
     pc.partition({"w": "int8", "*": "sqrt8"}),
     pc.gossip_avg("complete"),
@@ -66,8 +61,6 @@ def test_real_ranks_get_floats_and_adapters_write_integers(rank, n):
     check_counters(MEAN(make_tree(rank)), n)
     check_counters(pc.parse("sqrt8").start(make_tree(rank)).wait()[0], n)
     assert MEAN(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
-    assert pc.chain(pass_on(), MEAN)(torch.tensor(rank), weight=1 + rank) == pytest.approx(8 / 6)
-    assert pc.chain(pass_on(), MEAN)({"n": torch.tensor(rank**2)}, loss_scale=4.0)["n"] == pytest.approx(5 / 3)
     for text in ("dense", "sqrt8", "chain(clip_by_global_norm(1.0), average())"):
         check_counters(pc.parse(text)(make_tree(rank), loss_scale=3.0), n)
     assert pc.chain(MEAN, pc.scale(0.5))(torch.tensor(rank)) == 0.5
@@ -84,9 +77,12 @@ def test_one_graph_returns_floats(rank, n):
     check_counters(mean(make_tree(rank)), n)
 
 
-def test_a_custom_stage_changes_a_counter_as_an_integer():
-    shifted = pc.chain(pc.stateless(lambda x: x << 2), MEAN)
-    assert pc.simulate(shifted, [torch.tensor(1), torch.tensor(2)]).trees[0].item() == 6
+def test_custom_maps_and_transforms_get_and_return_integers():
+    cap, counts = pc.stateless(lambda x: x.clamp(max=4) << 1), [torch.tensor([2, 4]), torch.tensor([3, 5])]
+    pipelines = pc.chain(cap, MEAN), pc.chain(MEAN, cap), pc.chain(pass_on(), MEAN)
+    results = [pc.simulate(each, counts).trees[0] for each in pipelines]
+    assert [result.tolist() for result in results] == [[5, 8], [4, 8], [2, 4]]
+    assert {result.dtype for result in results} == {torch.int64}
 
 
 def test_sums_extremes_copies_and_weights_stay_integers():

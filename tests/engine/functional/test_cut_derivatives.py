@@ -237,6 +237,15 @@ def test_compiled_code_logs_a_loss_and_refuses_a_mean_in_it(fullgraph):
         compile_function(lambda w: normalize(DATA * w, MEAN), fullgraph=fullgraph)(weight).backward()
 
 
+def test_a_running_mean_in_a_buffer_is_a_constant_once_it_is_loaded():
+    weight, norm = make_weight(), torch.nn.BatchNorm1d(2).double()
+    saved = copy.deepcopy(norm.state_dict())
+    norm.running_var.lerp_(MEAN(weight.square()), 0.1)
+    norm.load_state_dict(saved)
+    (weight / norm.running_var).sum().backward()
+    assert weight.grad.tolist() == [1, 1]
+
+
 def test_one_graph_keeps_a_running_total_of_the_loss():
     def step(weight, total):
         loss = (DATA * weight).sum()
