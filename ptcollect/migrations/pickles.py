@@ -105,6 +105,12 @@ def _ignore(*_: object) -> None:
     """Stand in for a forward hook or a check that an old pickle of a model holds."""
 
 
+class InactiveAcceleratorHooks:
+    """Stands in for the hooks in an Accelerator that 0.11 or earlier has pickled, which holds no handle."""
+
+    _save = _note_checkpoint = staticmethod(_ignore)
+
+
 def restore_fields(value: Any, saved: dict[str, Any]) -> None:
     """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
     kind, saved = type(value), dict(saved)
