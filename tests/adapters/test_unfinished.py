@@ -14,14 +14,14 @@ from tests.support.platforms import LOOPBACK
 from tests.support.ranks import in_turn, on_ranks
 
 CASES = {
-    "no round": ("diloco", 7, "7 local steps that the ranks have not averaged, and no round has run"),
+    "no round": ("recipes.diloco(500)", 7, "7 local steps that the ranks have not averaged, and no round has run"),
     "mid-round": ("recipes.diloco(4)", 9, "with 1 local step that the ranks have not averaged, so"),
     "after a round": ("recipes.diloco(4)", 8, None),
     "local sgd": ("recipes.local_sgd(3)", 5, "with 2 local steps"),
     "streaming": ("chain(streaming_diloco(4, fragments=2), ring_reduce())", 8, "with 3 local steps"),
     "gossip": ('chain(local_sgd(1), gossip_avg("ring"))', 3, "with 3 local steps"),
     "gradients": ("int8", 3, None),
-    "no step": ("diloco", 0, None),
+    "no step": ("recipes.diloco(500)", 0, None),
 }
 
 
@@ -52,7 +52,7 @@ def test_ending_a_run_warns_with_the_number_of_unaveraged_steps(rank, n, case, e
 @on_ranks(2)
 def test_unaveraged_steps_warn_only_when_the_handles_own_group_is_destroyed(rank, n):
     own, other = dist.new_group(), dist.new_group()
-    start_run("diloco", 2, group=own)
+    start_run("recipes.diloco(500)", 2, group=own)
     dist.destroy_process_group(other)
     dist.barrier()
     with pytest.warns(RuntimeWarning, match="process group is destroyed with 2 local steps"):
@@ -89,7 +89,7 @@ def test_a_resumed_run_counts_the_steps_before_its_checkpoint(rank, n, more):
 
 @on_ranks(2)
 def test_unaveraged_steps_do_not_warn_while_an_exception_propagates(rank, n):
-    handle = start_run("diloco", 2)[2]
+    handle = start_run("recipes.diloco(500)", 2)[2]
 
     def fail():
         try:

@@ -47,7 +47,15 @@ def check_shapes(program, sent_paths, results):
         assert paths == sent_paths, f"rank {rank} has results for {paths}, expected {sent_paths}"
         for path in paths:
             form, leaf = (tree[path].shape, tree[path].dtype), program.leaves[path]
-            assert form == (leaf.shape, leaf.dtype), f"{path}: rank {rank} has {form}, expected {leaf}"
+            dtype = torch.float64 if has_float_mean(program, path) else leaf.dtype
+            assert form == (leaf.shape, dtype), f"{path}: rank {rank} has {form}, expected {leaf} in {dtype}"
+
+
+def has_float_mean(program, path):
+    """Return whether `path` is an integer leaf that is averaged, and passes through no custom map."""
+    is_routed_past = path in {"partition": ["p1"], "nested": ["p1", "p3"]}.get(program.route, [])
+    has_custom_map = program.map == "linear" and not is_routed_past
+    return program.leaves[path].dtype == torch.int64 and program.reducer != "sum" and not has_custom_map
 
 
 def check_agreement(results):

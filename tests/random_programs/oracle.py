@@ -8,7 +8,7 @@ import math
 
 import torch
 
-from tests.random_programs.laws import check_agreement, check_shapes
+from tests.random_programs.laws import check_agreement, check_shapes, has_float_mean
 from tests.random_programs.options import CODEC_ERRORS, F16, INT, LONG_RUN, SMALL_TAIL, UNPADDED_REDUCERS
 from tests.random_programs.pipelines import BETA, LEAKY
 
@@ -108,6 +108,8 @@ class Oracle:
 
     def bound_error(self, path):
         program = self.program
+        if has_float_mean(program, path):
+            return 1e-12 * self.peaks[path]
         if program.leaves[path].dtype == INT:
             return 0 if program.reducer == "sum" else 0.5
         relative_error, peak = self.find_eps(path), self.peaks[path]

@@ -142,8 +142,9 @@ def test_sparse_gradients_have_no_ratio(rank, n):
 
 
 @on_ranks(2)
-def test_a_copied_hook_omits_the_totals_that_are_not_stored(rank, n):
+def test_a_copied_hook_keeps_all_totals(rank, n):
     job = Job("hook", "bf16")
     metrics, copied = job.train(1), copy.deepcopy(job.handle).metrics()
-    assert metrics.keys() - copied.keys() == {"bytes_between_nodes", "compression_ratio", "seconds_exposed"}
+    assert {"bytes_between_nodes", "compression_ratio", "seconds_exposed"} <= copied.keys()
+    assert copied == metrics
     assert copied["bytes"] == GRADIENT_BYTES / 2
