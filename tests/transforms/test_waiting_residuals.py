@@ -56,6 +56,17 @@ def test_pruned_gradients_stay_zero_and_the_sum_is_conserved(mode, setup):
     books.check(states, draw_pruned(0, 0))
 
 
+@either_way
+@pytest.mark.parametrize("layouts", [("aaaabbbb", "aabbccdd"), ("aabbccdd", "aaabbbbb"), ("abcdefgh", "aaaabbbb")])
+def test_the_sum_is_conserved_if_a_rank_encodes_another_part_than_before(mode, layouts):
+    states, books = None, Books(8)
+    with mode():
+        for index, nodes in enumerate(layouts):
+            options = {"first": 2 * index, "make": draw_pruned, "nodes": list(nodes), "backend": "nccl"}
+            states, books = run(pc.parse("int8"), 8, 2, books, states, **options)
+    books.check(states, draw_pruned(0, 0))
+
+
 def draw_for_one_rank(rank, step):
     """Return a tree whose small elements only rank 0 has, beside large ones that make the codec round them."""
     weight = 1 + 0.1 * draw_values("normal", 1500, 10 * step + rank)
