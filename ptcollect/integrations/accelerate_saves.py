@@ -82,6 +82,9 @@ class AcceleratorSaves:
         name = f"{rank}.draft" if records else rank
         result = save(folder, *states, loaders, name, *args[5:], **kwargs)
         if records:
+            # accelerate replaces these after this call. Until then, the old ones would load beside the new weights.
+            for index in range(len(self._accelerator._custom_objects) if rank == 0 else 0):
+                remove_file(*open_folder(Path(folder, f"custom_checkpoint_{index}.pkl")))
             _add_records(_name_file(folder, name), _name_file(folder, rank), records)
         for action in actions if rank > 0 else ():
             action()
