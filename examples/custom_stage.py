@@ -17,9 +17,9 @@ import ptcollect as pc
 
 
 def clip_values(grads: dict[str, torch.Tensor | None]) -> dict[str, torch.Tensor | None]:
-    """Clip every element to [-0.1, 0.1]. `pc.stateless` turns this pure function into a stage."""
+    """Clip every element to [-1, 1]. `pc.stateless` turns this pure function into a stage."""
     # Frozen and unused parameters have no gradient.
-    return {name: None if grad is None else grad.clamp(-0.1, 0.1) for name, grad in grads.items()}
+    return {name: None if grad is None else grad.clamp(-1, 1) for name, grad in grads.items()}
 
 
 @pc.reducer(pointwise=True)  # it treats each element alone, so each leaf can keep its own scales

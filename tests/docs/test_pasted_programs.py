@@ -86,7 +86,7 @@ def test_a_program_averages_with_frozen_and_unused_parameters_on_two_nodes(rank:
     assert len(steps) == STEPS
     for step in steps:
         local, results = map(torch.stack, zip(*gather_objects(step), strict=True))
-        local = local.clamp(-0.1, 0.1) if name == "custom_stage.py" else local
+        local = local.clamp(-1, 1) if name == "custom_stage.py" else local
         expected = local.mean(0).clamp(-1, 1) if name.endswith("stage") else local.mean(0)
         # Each of two encodings errs by at most 1/127 of the largest element.
         torch.testing.assert_close(results[rank], expected, rtol=0, atol=2 / 127 * local.abs().max().item())

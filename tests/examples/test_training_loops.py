@@ -45,7 +45,7 @@ def train_reference(n, build=build_model, optimizer_name="AdamW", clip=torch.inf
 REFERENCES = {
     "custom_loop.py": train_reference,
     "ddp_hook.py": train_reference,
-    "custom_stage.py": partial(train_reference, clip=0.1),
+    "custom_stage.py": partial(train_reference, clip=1.0),
     "sharded_optimizer.py": partial(train_reference, build=build_model_without_biases),
 }
 
