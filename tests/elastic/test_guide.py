@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -17,6 +19,7 @@ from tests.elastic.test_lighthouse import free_ports
 from tests.support.pages import DOCS, ROOT, read_blocks
 from tests.support.platforms import needs_posix, require_torchft
 from tests.support.ranks import run
+from tests.support.resources import wait_until
 
 LOOP, RESUME, ISLAND, PEERS = (block.text for block in read_blocks(DOCS / "elastic.md", "py"))
 TWO_MACHINES = read_blocks(DOCS / "elastic.md", "bash")[1].text.replace("\\\n", "").splitlines()
@@ -53,7 +56,8 @@ def test_the_replica_group_and_named_peers_examples_run(cluster):
 @needs_posix
 def test_two_machines_without_a_shared_home_can_follow_the_guide(home):
     require_torchft()
-    place = f"127.0.0.1:{free_ports()[0]}"
+    port = free_ports()[0]
+    place = f"127.0.0.1:{port}"
     lighthouse, begin, copy, join = (line.replace("10.0.0.1:29510", place) for line in TWO_MACHINES)
     ssh = f'ssh() {{ cd {home / "second"} && HOME=$PWD sh -c "$2"; }}; '
     search_path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
@@ -66,12 +70,22 @@ def test_two_machines_without_a_shared_home_can_follow_the_guide(home):
         stack.callback(process.kill)
         return process
 
-    def prints(process, text):
-        return any(text in line for line in process.stdout)
+    def await_line(process, text):
+        lines = []
+        for line in process.stdout:
+            if text in line:
+                return
+            lines.append(line)
+        pytest.fail(f"the process ended without printing {text!r}:\n{''.join(lines)}")
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
 
     with ExitStack() as stack:
         start(f"RUST_LOG=error exec {lighthouse}", "first")
-        assert prints(start(f"exec {begin}", "first"), "'peers': 1")
-        assert prints(start(f"exec {join}", "second"), f"Its token comes from the file {home / 'second'}")
+        assert wait_until(is_listening, 120)  # on a busy machine, it starts later than a worker waits
+        await_line(start(f"exec {begin}", "first"), "'peers': 1")
+        await_line(start(f"exec {join}", "second"), f"Its token comes from the file {home / 'second'}")
         assert start(ssh + copy, "first").wait() == 0
-        assert prints(start(f"exec {join}", "second"), "'peers': 2")
+        await_line(start(f"exec {join}", "second"), "'peers': 2")
