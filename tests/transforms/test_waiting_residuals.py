@@ -6,6 +6,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
+from ptcollect.kernels.row import Row
+from ptcollect.reducers.by_collectives import _take_own_residual
 from tests.codecs.test_sqrt8 import either_way
 from tests.support.codec_table import Books, feedback, residuals, run
 from tests.support.hops import draw_values
@@ -65,6 +67,19 @@ def test_the_sum_is_conserved_if_a_rank_encodes_another_part_than_before(mode, l
             options = {"first": 2 * index, "make": draw_pruned, "nodes": list(nodes), "backend": "nccl"}
             states, books = run(pc.parse("int8"), 8, 2, books, states, **options)
     books.check(states, draw_pruned(0, 0))
+
+
+@pytest.mark.parametrize("own", [range(0), range(2), range(3, 5), range(1, 9), range(4, 14), range(14)])
+def test_stored_spans_with_gaps_are_split_at_the_part_that_a_rank_encodes(own):
+    dense = torch.tensor([0.0, 0, 1, 2, 3, 4, 0, 0, 5, 6, 7, 0, 0, 0])
+    carried, others = _take_own_residual([(2, Row.over(dense[2:3], dense[3:6])), (8, Row.over(dense[8:11]))], own)
+    total = torch.zeros(14)
+    for position, row in others:
+        total[position : position + row.numel] += row.read()
+    assert not total[own.start : own.stop].any()
+    if carried is not None:
+        total[own.start : own.stop] = carried.read()
+    assert torch.equal(total, dense)
 
 
 def draw_for_one_rank(rank, step):
