@@ -16,11 +16,12 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from ptcollect.commands.arguments import BackendOption, DeviceOption, check_output, read_device, read_time_limit
+from ptcollect.commands.arguments import check_output
 from ptcollect.commands.diagnostics.examine import STEPS, Examination, examine
 from ptcollect.commands.diagnostics.facts import gather_facts
 from ptcollect.commands.diagnostics.launch import LaunchError, connect, read_launch
 from ptcollect.commands.diagnostics.meeting import Meeting
+from ptcollect.commands.launch_options import BackendOption, DeviceOption, read_device, read_time_limit
 from ptcollect.foundation.files import write_file
 from ptcollect.measure.devices import agree_on_device_type
 
