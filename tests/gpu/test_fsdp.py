@@ -124,7 +124,7 @@ def check_skipped_step(rank, n, replicas):
     model = shard_model(mesh if replicas > 1 else mesh["shard"])
     handle = pc.sync_fsdp(FEEDBACK, model)
     # The first step also empties torch's cache before NCCL connects.
-    first_waits = [wait for wait in accumulate_gradients(model, rank, 1) if "nccl_failures.py" not in wait]
+    first_waits = [wait for wait in accumulate_gradients(model, rank, 1) if "cuda/memory.py" not in wait]
     assert len(first_waits) == COUNTS_WAITS, first_waits
     waits = accumulate_gradients(model, rank, 1)
     assert len(waits) == COUNTS_WAITS, waits
