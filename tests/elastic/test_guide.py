@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -60,7 +61,9 @@ def test_two_machines_without_a_shared_home_can_follow_the_guide(home):
     place = f"127.0.0.1:{port}"
     lighthouse, begin, copy, join = (line.replace("10.0.0.1:29510", place) for line in TWO_MACHINES)
     ssh = f'ssh() {{ cd {home / "second"} && HOME=$PWD sh -c "$2"; }}; '
-    search_path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    # If this environment borrows torchft, the command is among the lender's programs.
+    program = next(file for file in metadata.files("torchft") if file.name == "torchft_lighthouse").locate()
+    search_path = os.pathsep.join([str(Path(sys.executable).parent), str(program.parent), os.environ["PATH"]])
 
     def start(command, machine):
         (home / machine).mkdir(exist_ok=True)
