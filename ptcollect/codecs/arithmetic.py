@@ -117,4 +117,7 @@ def get_step(x: Tensor, cached: int = STEP) -> int:
 
 def parts(row: Tensor, size: int) -> Sequence[Tensor]:
     """Split a flat tensor into views of `size` elements; the last may be shorter."""
-    return torch.split(row, size) if row.numel() > size else (row,) if row.numel() else ()
+    numel = row.numel()
+    if numel > size:
+        return torch.split(row, size)
+    return (row,) if numel else ()
