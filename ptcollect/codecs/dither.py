@@ -1,4 +1,4 @@
-r"""`Dithered`: the unbiased rounding of `sqrt8` and `sqrt4`, which needs no state and no step count.
+r"""`Dithered`: the unbiased rounding of `sqrt8`, `sqrt5` and `sqrt4`, which needs no state and no step count.
 
 Each block has a *power* p of 2, 4 or 8, which grows with the range of its magnitudes, and a *phase* f in (0, 1). Code c
 covers the magnitudes from (c - 1 + f)**p to (c + f)**p units. Its *level* is the sum of the slopes of t**p at f, f + 1,
@@ -6,8 +6,9 @@ covers the magnitudes from (c - 1 + f)**p to (c + f)**p units. Its *level* is th
 
 This is subtractive dither: the decoder reads f from the block's header, so the error is that of nearest rounding, and
 not the larger one of stochastic rounding. The phase is a hash of the block, so it changes whenever the gradient does.
-Encoding a decoded block again therefore adds a new error, under which weights would drift. For them, a variant of each
-codec takes the power 2 and the phase 1/2. That is nearest rounding, which encodes a decoded block to itself.
+Encoding a decoded block again therefore adds a new error, under which weights would drift. For them, `sqrt8` and
+`sqrt4` have a variant with the power 2 and the phase 1/2. That is nearest rounding, which encodes a decoded block to
+itself.
 
 kernels/dither_format.py has the layout of the headers, and the constants.
 """
@@ -98,8 +99,6 @@ class Dithered(BlockCodec):
     _sums_blocks = False
     _keeps_zeros = True
     _layout: ClassVar[Layout]
-    _units: ClassVar[tuple[float, ...]]
-    """The top of a block in its units, by mode."""
     _nearest: ClassVar[bool] = False
     """Whether this is the variant for weights. It is a subclass, so that the codec has no further option."""
 
@@ -130,7 +129,7 @@ class Dithered(BlockCodec):
         modes = headers >> layout.mode_shift & 3
         indices = headers >> layout.phase_shift & layout.phases
         offsets = (indices - layout.phases // 2).float().mul_(2 / layout.phases)  # 2 f - 1
-        units = to_float(headers & -(1 << layout.top_shift)) * select_by_mode(modes, [1 / n for n in self._units])
+        units = to_float(headers & -(1 << layout.top_shift)) * select_by_mode(modes, [1 / n for n in layout.units])
         factors = multiply_scales(units, alpha, like.dtype)
         stop = 0
         for buffer, place in zip(buffers, places, strict=True):

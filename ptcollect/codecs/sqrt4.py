@@ -1,4 +1,4 @@
-"""`sqrt4`: dithered 4-bit codes that stand for signed powers, for links on which `sqrt8` is still too slow."""
+"""`sqrt4`: dithered 4-bit codes that stand for signed powers, for links on which `sqrt5` is still too slow."""
 
 from __future__ import annotations
 
@@ -9,19 +9,9 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.codec import Codec, read_seed
-from ptcollect.codecs.dither import Blocks, Dithered, get_variant, round_to_codes, round_top, select_by_mode, to_float
-from ptcollect.kernels.dither_format import (
-    MEAN_4,
-    MEAN_SHIFT,
-    MIN_PHASE,
-    OPPOSITE_FACTOR,
-    OUTLIER,
-    OUTLIER_GAP,
-    OUTLIER_SPAN,
-    OUTLIER_UNITS,
-    POWER_2,
-    SQRT4,
-)
+from ptcollect.codecs.dither import get_variant
+from ptcollect.codecs.narrow_dither import NarrowDithered
+from ptcollect.kernels.dither_format import SQRT4
 from ptcollect.kernels.hop import Format, Kind
 
 
@@ -34,8 +24,8 @@ def sqrt4(block: int = 32, *, seed: int | None = None) -> Codec:
     rounded to the nearest level, which is within 2.4 %. Weights are always rounded to nearest, as by `sqrt8`. The
     largest weight of a block is then off by up to 11 %, and so are nearly equal ones, such as the gains of a norm.
 
-    The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It is much less accurate than
-    ``"sqrt8"``, so use it only where the link still limits the step.
+    The short name ``"sqrt4"`` has no `error_feedback`, and therefore no state. It has twice the error of
+    ``"sqrt5"``, so use it only where the link still limits the step.
 
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 2 ceil(numel / block) bytes. The fused kernels need
@@ -63,40 +53,12 @@ def sqrt4(block: int = 32, *, seed: int | None = None) -> Codec:
 
 
 @dataclass(frozen=True, repr=False)
-class _Sqrt4(Dithered):
-    """Codes range from -8 to 7, so the top has the sign that makes the largest element's code negative.
-
-    Above the power 2, the highest levels are too far apart for that element, and code -8 stands for the top itself.
-    """
-
+class _Sqrt4(NarrowDithered):
     name = "sqrt4"
     bits = 4
     _layout = SQRT4
-    _units = SQRT4.units_2, SQRT4.units_4, SQRT4.units_8, OUTLIER_UNITS
     block: int = 32
     seed: int = 0
-
-    def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        sizes = rows.abs()
-        blocks = Blocks.measure(sizes, self._salt)
-        largest = to_float(blocks.largest)
-        positive, negative = rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_()
-        opposite = torch.minimum(positive, negative).clamp_(min=0).abs_()
-        modes = blocks.limit_modes(_choose_modes(blocks, sizes, opposite), nearest=self._nearest)
-        tops = _choose_tops(blocks, modes, opposite, nearest=self._nearest)
-        inverse_units = select_by_mode(modes, self._units) / to_float(tops)
-        phases = blocks.choose_phases(fitted=_fit_phases(largest * inverse_units), nearest=self._nearest)
-
-        is_flipped = positive > negative
-        signed = rows * (1 - 2 * is_flipped.float())
-        codes = round_to_codes(sizes.mul_(inverse_units), modes, phases).copysign_(signed).clamp_(max=7)
-        codes.masked_fill_(signed == largest.neg().masked_fill_(modes == POWER_2, torch.nan), -8)
-        headers = self._build_headers(blocks, tops | is_flipped.int() << 31, modes, phases)
-        return (headers >> 16).short().view(torch.bfloat16), codes.masked_fill_(blocks.lack_codes(), 0)
-
-    def _widen(self, levels: Tensor, codes: Tensor, modes: Tensor, offsets: Tensor) -> Tensor:
-        tops = select_by_mode(modes, self._units).copysign(codes)
-        return torch.where(codes.abs() == 8, tops, super()._widen(levels, codes, modes, offsets))
 
     def _pack_codes(self, codes: Tensor) -> Tensor:
         # Adjacent codes share a byte, so that the Triton kernel needs no second launch to pack them.
@@ -123,29 +85,3 @@ class _Sqrt4(Dithered):
 class _NearestSqrt4(_Sqrt4):
     name = "sqrt4"
     _nearest = True
-
-
-def _choose_modes(blocks: Blocks, sizes: Tensor, opposite: Tensor) -> Tensor:
-    """Return the mode of each block. `opposite` is the largest magnitude whose sign is not the largest element's."""
-    nonzero = sizes.view(torch.int32).clamp(max=1).sum(1, keepdim=True)
-    total = blocks.distances.clamp(max=SQRT4.span_4).bitwise_right_shift_(MEAN_SHIFT).sum(1, keepdim=True)
-    is_wide = total > nonzero * (MEAN_4 >> MEAN_SHIFT)
-    modes = is_wide.int() + (2 * (blocks.distances > SQRT4.span_8).sum(1, keepdim=True) > nonzero)
-    gap = (blocks.distances - 1).bitwise_and_(0x7FFFFFFF).amin(1, keepdim=True)  # a distance of 0 comes last
-    is_alone = (gap >= OUTLIER_GAP) & (opposite != to_float(blocks.largest))
-    return modes.masked_fill_(is_wide & is_alone & (blocks.span <= OUTLIER_SPAN), OUTLIER)
-
-
-def _choose_tops(blocks: Blocks, modes: Tensor, opposite: Tensor, *, nearest: bool) -> Tensor:
-    """Return the bits of each block's top, without its sign."""
-    needed = torch.maximum(blocks.largest, (opposite * OPPOSITE_FACTOR).view(torch.int32))
-    rounded = round_top(needed, SQRT4, nearest=nearest)  # if it is rounded down, 72 units still have the code 8
-    # Where the top stands for the largest element, nearest rounding would bias that element by up to 11 %.
-    noise = (blocks.hash & 0xFFFF).int() << (SQRT4.top_shift - 16)  # the phase has other bits of the hash
-    return torch.where(modes == POWER_2, rounded, blocks.largest + noise) & -(1 << SQRT4.top_shift)
-
-
-def _fit_phases(sizes: Tensor) -> Tensor:
-    """Return the phases at which `sizes`, of 30 to 72 units, are levels c (c - 1 + 2 f) of the power 2."""
-    codes = 6 + (sizes > 6 * 7).float() + (sizes > 7 * 8).float()
-    return ((sizes / codes - codes + 1) * 0.5).clamp_(MIN_PHASE, 1 - MIN_PHASE)

@@ -66,7 +66,6 @@ class _Sqrt8(Dithered):
     bits = 8
     scale_dtype = torch.float32
     _layout = SQRT8
-    _units = SQRT8.units_2, SQRT8.units_4, SQRT8.units_8
     block: int = 256
     seed: int = 0
 
@@ -76,7 +75,7 @@ class _Sqrt8(Dithered):
         modes = blocks.limit_modes((blocks.span > SQRT8.span_4).int() + (blocks.span > SQRT8.span_8), nearest=nearest)
         tops = round_top(blocks.largest, SQRT8, nearest=nearest)
         phases = blocks.choose_phases(fitted=0.5, nearest=nearest)  # the level of code 127 is then the top
-        codes = round_to_codes(sizes.mul_(select_by_mode(modes, self._units) / to_float(tops)), modes, phases)
+        codes = round_to_codes(sizes.mul_(select_by_mode(modes, SQRT8.units) / to_float(tops)), modes, phases)
         codes.copysign_(rows).masked_fill_(blocks.lack_codes(), 0)
         return to_float(self._build_headers(blocks, tops, modes, phases)), codes
 

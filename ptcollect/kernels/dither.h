@@ -1,4 +1,4 @@
-/* The codes of sqrt8 and sqrt4. This is a part of hop.c, whose kinds and blocks it uses.
+/* The codes of sqrt8, sqrt5 and sqrt4. This is a part of hop.c, whose kinds and blocks it uses.
  * codecs/dither.py has the mathematics, and dither_format.py explains the constants. */
 
 enum { OCTAVE = 1 << 23, MIN_LARGEST = 15 * OCTAVE, MIN_WIDE = 63 * OCTAVE, MIN_HUGE = 253 * OCTAVE };
@@ -7,16 +7,21 @@ enum { POWER_2, POWER_4, POWER_8, OUTLIER };
 enum { HASH_FACTOR_1 = 0x2c1b3c6d, HASH_FACTOR_2 = 0x297a2d39, PHASE_BITS = 15 };
 enum { MEAN_4 = 9 * OCTAVE / 2, MEAN_SHIFT = 20, OUTLIER_GAP = 6 * OCTAVE, OUTLIER_SPAN = 28 * OCTAVE };
 #define MIN_PHASE (0.5f / (1 << PHASE_BITS))
-#define OPPOSITE_FACTOR ((float)(64.0 / 49))
 
-typedef struct { int32_t top_shift, mode_shift, phase_shift, phases, span_4, span_8; double units[4]; } Layout;
+typedef struct { int32_t top_shift, mode_shift, phase_shift, phases, span_4, span_8, max_code; double units[4]; } Layout;
 
-static const Layout SQRT8_LAYOUT = {10, 8, 0, 255, 14 * OCTAVE, 30 * OCTAVE,
+static const Layout SQRT8_LAYOUT = {10, 8, 0, 255, 14 * OCTAVE, 30 * OCTAVE, 127,
                                     {16129, 260144641, 67675234241018881.0, 1}};
-static const Layout SQRT4_LAYOUT = {21, 19, 16, 7, 9 * OCTAVE, 16 * OCTAVE,
-                                    {64, 2401 / 1.25, 5764801 / 1.25, 64 * 2401 / 1.25}};
+/* `fourth` is the fourth power of the highest code. */
+#define NARROW_LAYOUT(max_code, fourth)                                                                           \
+    {21, 19, 16, 7, 9 * OCTAVE, 16 * OCTAVE, max_code,                                                            \
+     {max_code * max_code, fourth / 1.25, fourth * fourth / 1.25, 64 * fourth / 1.25}}
+static const Layout SQRT5_LAYOUT = NARROW_LAYOUT(16, 50625.0);
+static const Layout SQRT4_LAYOUT = NARROW_LAYOUT(8, 2401.0);
 
-INLINE const Layout *get_layout(const int kind) { return kind == SQRT8 ? &SQRT8_LAYOUT : &SQRT4_LAYOUT; }
+INLINE const Layout *get_layout(const int kind) {
+    return kind == SQRT8 ? &SQRT8_LAYOUT : kind == SQRT5 ? &SQRT5_LAYOUT : &SQRT4_LAYOUT;
+}
 
 /* These compile to no branch, which would keep a loop over blocks from being vectorized. */
 INLINE int32_t lesser(int32_t a, int32_t b) { return MIN(a, b); }
@@ -39,12 +44,12 @@ INLINE float count_units(int32_t mode, const int kind, const int inverts) {
 /* The blocks of a tile. Each step runs on all of them before the next, so that no step waits for a sum or a division,
  * and the headers of short blocks are computed as a vector. */
 typedef struct {
-    float largest[MAX_BLOCKS]; /* for sqrt4, this and the next two have a sign */
+    float largest[MAX_BLOCKS]; /* in a narrow format, this and the next two have a sign */
     uint32_t top[MAX_BLOCKS];
     float inverse_unit[MAX_BLOCKS], phase[MAX_BLOCKS];
     int32_t mode[MAX_BLOCKS];
     uint32_t salt; /* see `Format.salt` */
-    /* The rest is for sqrt4 only. */
+    /* The rest is for the narrow formats only. */
     int32_t positive[MAX_BLOCKS], negative[MAX_BLOCKS]; /* the largest magnitude of each sign */
     uint32_t total[MAX_BLOCKS];                         /* for `hash_block` */
     int32_t is_fitted[MAX_BLOCKS];                      /* see `Blocks.choose_phases` */
@@ -122,8 +127,8 @@ INLINE void find_extremes(const float *v, int64_t n, Blocks *blocks, int64_t b) 
         sum += part;                                                                                              \
     }
 
-/* The mode of a block of sqrt4 that is too wide for the power 2. */
-INLINE int32_t choose_wide_mode(const float *v, int64_t n, int32_t largest, int32_t opposite) {
+/* The mode of a block of a narrow format that is too wide for the power 2. */
+INLINE int32_t choose_wide_mode(const float *v, int64_t n, int32_t largest, int32_t opposite, const int kind) {
     int32_t span = 0;
     uint32_t gap = UINT32_MAX;
     int64_t votes = 0; /* for the power 8, minus those against it */
@@ -132,7 +137,7 @@ INLINE int32_t choose_wide_mode(const float *v, int64_t n, int32_t largest, int3
         const uint32_t wrapped = (uint32_t)distance - 1; /* a distance of 0 comes last */
         span = MAX(span, distance);
         gap = MIN(gap, wrapped);
-        term = 2 * (distance > SQRT4_LAYOUT.span_8) + mask_nonzero(v[k]);
+        term = 2 * (distance > get_layout(kind)->span_8) + mask_nonzero(v[k]);
     })
     const int is_alone = (gap >= OUTLIER_GAP) & (opposite != largest);
     if (is_alone & (span <= OUTLIER_SPAN)) return OUTLIER;
@@ -146,36 +151,38 @@ INLINE int has_one_magnitude(const float *v, int64_t n, int32_t largest) {
 }
 
 /* Most blocks have the power 2 and a hashed phase, which two sums show. Only the others are read again. */
-INLINE void measure_distances(const float *v, int64_t n, Blocks *blocks, int64_t b) {
+INLINE void measure_distances(const float *v, int64_t n, Blocks *blocks, int64_t b, const int kind) {
     const int32_t positive = blocks->positive[b], negative = blocks->negative[b], largest = MAX(positive, negative);
     uint32_t total = 0, odd = 1;
     int64_t excess = 0; /* of the mean distance over MEAN_4 */
     EACH_TERM(excess, {
         const int32_t distance = measure_distance(v[k], largest);
-        term = (lesser(distance, SQRT4_LAYOUT.span_4) - (MEAN_4 & mask_nonzero(v[k]))) >> MEAN_SHIFT;
+        term = (lesser(distance, get_layout(kind)->span_4) - (MEAN_4 & mask_nonzero(v[k]))) >> MEAN_SHIFT;
         total += (uint32_t)distance * odd;
         odd += 2;
     })
     const int is_flat = total == 0 && largest && has_one_magnitude(v, n, largest);
     blocks->total[b] = total, blocks->is_fitted[b] = is_flat | (largest >= MIN_HUGE);
-    blocks->mode[b] = excess > 0 ? choose_wide_mode(v, n, largest, MIN(positive, negative)) : POWER_2;
+    blocks->mode[b] = excess > 0 ? choose_wide_mode(v, n, largest, MIN(positive, negative), kind) : POWER_2;
 }
 
-INLINE void choose_sqrt4_header(Blocks *blocks, int64_t b, int nearest) {
+INLINE void choose_narrow_header(Blocks *blocks, int64_t b, int nearest, const int kind) {
+    const Layout *layout = get_layout(kind);
     const int32_t positive = blocks->positive[b], negative = blocks->negative[b];
     const int32_t largest = greater(positive, negative), opposite = lesser(positive, negative);
     const uint32_t hash = hash_block(blocks->total[b], largest, blocks->salt);
     const uint32_t sign = (uint32_t)(positive > negative) << 31;
     const int32_t mode = limit_mode(blocks->mode[b], largest, nearest);
 
-    const int32_t step = 1 << SQRT4_LAYOUT.top_shift;
-    const int32_t needed = greater(largest, magnitude(from_bits(opposite) * OPPOSITE_FACTOR));
-    const uint32_t noise = (hash & 0xffff) << (SQRT4_LAYOUT.top_shift - 16);
-    const uint32_t top = choose(mode == POWER_2, round_top(needed, nearest, SQRT4), largest + noise) & -step;
+    const int32_t step = 1 << layout->top_shift, max_code = layout->max_code;
+    const float opposite_factor = (float)((double)(max_code * max_code) / ((max_code - 1) * (max_code - 1)));
+    const int32_t needed = greater(largest, magnitude(from_bits(opposite) * opposite_factor));
+    const uint32_t noise = (hash & 0xffff) << (layout->top_shift - 16);
+    const uint32_t top = choose(mode == POWER_2, round_top(needed, nearest, kind), largest + noise) & -step;
 
     blocks->largest[b] = from_bits(largest | (sign ^ 1u << 31)), blocks->mode[b] = mode;
     blocks->top[b] = top | sign;
-    blocks->inverse_unit[b] = count_units(mode, SQRT4, 0) / from_bits(top | sign);
+    blocks->inverse_unit[b] = count_units(mode, kind, 0) / from_bits(top | sign);
     blocks->phase[b] = choose_phase(hash, nearest);
 }
 
@@ -188,39 +195,47 @@ INLINE void measure_blocks(const float *v, int64_t count, int64_t block, const i
     }
     const int64_t block_count = (count + block - 1) / block;
     EACH_BLOCK(find_extremes(v + first, n, blocks, b))
-    EACH_BLOCK(measure_distances(v + first, n, blocks, b))
-    EACH(block_count) choose_sqrt4_header(blocks, i, nearest);
+    EACH_BLOCK(measure_distances(v + first, n, blocks, b, kind))
+    EACH(block_count) choose_narrow_header(blocks, i, nearest, kind);
 }
 
-INLINE float fit_phase(float size) {
-    const float code = (float)(6 + (size > 6 * 7) + (size > 7 * 8)), phase = (size / code - code + 1) * 0.5f;
+INLINE float fit_phase(float size, const int kind) {
+    const int32_t max_code = get_layout(kind)->max_code;
+    float code = (float)(max_code - 3);
+    for (int32_t below = max_code - 3; below < max_code; below++) code += size > (float)(below * (below + 1));
+    const float phase = (size / code - code + 1) * 0.5f;
     return MIN(MAX(phase, MIN_PHASE), 1 - MIN_PHASE);
 }
 
-/* The root of the magnitude `size` for the power 2**`roots`, off by less than half a code. */
+/* The root of the magnitude `size` for the power 2**`roots`. Less `get_root_bias`, it is off by under half a code. */
 INLINE float estimate_root(int32_t size, const int roots, const int kind) {
-    /* Dividing the exponent is off by at most 6 %, which is enough for 8 codes. */
-    if (kind == SQRT4) return from_bits((size >> roots) + (to_bits(1) - (to_bits(1) >> roots)));
+    /* Up to a root of 16, dividing the exponent is between 0.18 too small and 0.69 too large. */
+    if (kind != SQRT8) return from_bits((size >> roots) + (to_bits(1) - (to_bits(1) >> roots)));
     float root = sqrtf(from_bits(size));
     if (roots > 1) root = sqrtf(root);
     return roots > 2 ? sqrtf(root) : root;
 }
 
+INLINE float get_root_bias(const int kind) { return kind == SQRT8 ? 0 : 0.25f; }
+
 /* Write the codes of a block for the power 2**`roots`; see `round_to_codes`. */
 INLINE void round_block(const float *v, int32_t *codes, int64_t n, const Blocks *blocks, int64_t b, const int roots,
                         const int kind) {
     const float inverse_unit = blocks->inverse_unit[b], phase = blocks->phase[b], largest = blocks->largest[b];
+    const float shift = 0.5f - get_root_bias(kind) - phase;
+    const int32_t max_code = get_layout(kind)->max_code;
     EACH_UNROLLED(n) {
         const float value = v[i] * inverse_unit;
         const int32_t size = magnitude(value), sign = spread_sign(value);
-        const int32_t nearest = (int32_t)(estimate_root(size, roots, kind) + (0.5f - phase));
+        const int32_t nearest = (int32_t)(estimate_root(size, roots, kind) + shift);
         float threshold = (float)nearest + phase;
         threshold *= threshold;
         if (roots > 1) threshold *= threshold;
         if (roots > 2) threshold *= threshold;
         const int32_t code = ((nearest + (size > (int32_t)to_bits(threshold))) ^ sign) - sign;
         const int is_top = roots > 1 && to_bits(v[i]) == to_bits(largest);
-        codes[i] = kind == SQRT8 ? code : (int32_t)choose(is_top, -8, lesser(code, 7));
+        const int32_t bounded = kind == SQRT5 ? greater(code, -max_code) : code; /* sqrt4 cannot get a lower code */
+        codes[i] = kind == SQRT8 ? code : (int32_t)choose(is_top, -max_code, lesser(bounded, max_code - 1));
     }
 }
 
@@ -241,8 +256,8 @@ INLINE void round_blocks(const float *v, int64_t count, int64_t block, const int
             EACH(n) codes[first + i] = 0;
             continue;
         }
-        if (kind == SQRT4 && blocks->is_fitted[b])
-            blocks->phase[b] = fit_phase(fabsf(blocks->largest[b] * blocks->inverse_unit[b]));
+        if (kind != SQRT8 && blocks->is_fitted[b])
+            blocks->phase[b] = fit_phase(fabsf(blocks->largest[b] * blocks->inverse_unit[b]), kind);
         if (blocks->mode[b] == POWER_2) round_block(v + first, codes + first, n, blocks, b, 1, kind);
         else if (blocks->mode[b] == POWER_8) round_block(v + first, codes + first, n, blocks, b, 3, kind);
         else round_block(v + first, codes + first, n, blocks, b, 2, kind);
@@ -278,5 +293,6 @@ INLINE float compute_level(int32_t code, float offset, int32_t mode, const int r
     const float quadratic = (q + (w * 4 - 4 * third)) * q + ((w * 6 - 4) * w + 2 * third);
     const float cubic = quadratic * q + ((w * 4 - 4) * w + 4 * third) * w;
     const float wide = fabsf(roots == 3 ? cubic : q + w * 2) * level;
-    return choose_float(kind == SQRT4 && code == -8, -count_units(mode, kind, 0), wide);
+    const int is_top = kind != SQRT8 && code == -get_layout(kind)->max_code;
+    return choose_float(is_top, -count_units(mode, kind, 0), wide);
 }

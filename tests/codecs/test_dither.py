@@ -1,4 +1,4 @@
-"""Tests of the rounding that sqrt8 and sqrt4 share: its format against a float64 oracle, and its lack of bias."""
+"""Tests of the rounding that the sqrt codecs share: its format against a float64 oracle, and its lack of bias."""
 
 import math
 
@@ -11,9 +11,13 @@ from tests.support.codec_table import KEY, round_trip
 from tests.support.hops import draw_values, kernels_off
 
 C = pc.codecs
-for_both = pytest.mark.parametrize("codec", [C.sqrt8(), C.sqrt4()], ids=repr)
+for_each_codec = pytest.mark.parametrize("codec", [C.sqrt8(), C.sqrt5(), C.sqrt4()], ids=repr)
 POWERS = torch.tensor([2.0, 4, 8, 4], dtype=torch.float64)  # by mode
-UNITS = {"sqrt8": [127**2, 127**4, 127**8], "sqrt4": [64, 7**4 / 1.25, 7**8 / 1.25, 64 * 7**4 / 1.25]}
+UNITS = {
+    "sqrt8": [127**2, 127**4, 127**8],
+    "sqrt5": [256, 15**4 / 1.25, 15**8 / 1.25, 64 * 15**4 / 1.25],
+    "sqrt4": [64, 7**4 / 1.25, 7**8 / 1.25, 64 * 7**4 / 1.25],
+}
 
 
 def parse_packet(codec, packet, numel):
@@ -23,8 +27,9 @@ def parse_packet(codec, packet, numel):
         headers, codes = packet[: 4 * count].view(torch.int32), packet[4 * count :].view(torch.int8)
         tops, modes, indices, phases = (headers >> 10 << 10).view(torch.float32), headers >> 8 & 3, headers & 255, 255
     else:
-        headers, pairs = packet[: 2 * count].view(torch.int16), packet[2 * count :].int()
-        codes = (torch.stack([pairs % 16, pairs // 16], 1).view(-1)[:numel] + 8) % 16 - 8
+        headers, stream = packet[: 2 * count].view(torch.int16), int.from_bytes(packet[2 * count :].tolist(), "little")
+        half = 2 ** (codec.bits - 1)
+        codes = torch.tensor([((stream >> codec.bits * index) + half) % (2 * half) - half for index in range(numel)])
         tops, modes, indices, phases = (headers >> 5 << 5).view(torch.bfloat16), headers >> 3 & 3, headers & 7, 7
     units = tops.double() / torch.tensor(UNITS[codec.name], dtype=torch.float64)[modes.long()]
     columns = modes.long(), units, indices.double() / phases, (indices.double() + 1) / phases
@@ -37,7 +42,7 @@ def draw_every_mode():
 
 
 @either_way
-@for_both
+@for_each_codec
 def test_a_code_covers_its_magnitude_and_decodes_to_a_sum_of_slopes(mode, codec):
     x = draw_every_mode()
     with mode():
@@ -46,7 +51,7 @@ def test_a_code_covers_its_magnitude_and_decodes_to_a_sum_of_slopes(mode, codec)
     codes, modes, units, low, high = parse_packet(codec, packet, len(x))
     assert set(modes.tolist()) == set(range(len(UNITS[codec.name])))
     powers, sizes = POWERS[modes], codes.abs()
-    is_top = (codes == -8) & (modes > 0) & (codec.name == "sqrt4")
+    is_top = (codes == -(2 ** (codec.bits - 1))) & (modes > 0)
 
     roots = (x / units).nan_to_num().abs() ** (1 / powers)
     assert ((sizes - 1 + low - 1e-4 <= roots) & (roots <= sizes + high + 1e-4))[~is_top].all()
@@ -59,7 +64,7 @@ def test_a_code_covers_its_magnitude_and_decodes_to_a_sum_of_slopes(mode, codec)
     assert ((decoded / x - 1).abs() < 0.25)[is_top].all()
 
 
-@for_both
+@for_each_codec
 @pytest.mark.parametrize(("dtype", "noise"), [(torch.float32, 1e-4), (torch.bfloat16, 3e-3)], ids=str)
 @pytest.mark.parametrize(("kind", "seed"), [("normal", 0), ("wide", 2), ("wide", 7), ("outliers", 3)])
 def test_errors_average_out_over_inputs_that_nearly_repeat(codec, dtype, noise, kind, seed):
@@ -70,7 +75,7 @@ def test_errors_average_out_over_inputs_that_nearly_repeat(codec, dtype, noise, 
     assert errors.mean(0).norm() < 0.12 * errors.square().mean(0).sum().sqrt()
 
 
-@for_both
+@for_each_codec
 @pytest.mark.parametrize("ratio", [1e2, 1e4, 1e6])
 def test_small_elements_keep_their_mean_beside_an_outlier(codec, ratio):
     x = 1 + 0.1 * draw_values("normal", 2**17, 0).view(-1, codec.block)
@@ -80,7 +85,7 @@ def test_small_elements_keep_their_mean_beside_an_outlier(codec, ratio):
 
 
 @either_way
-@for_both
+@for_each_codec
 def test_zeros_stay_zero_and_no_sign_changes(mode, codec):
     x = draw_every_mode()
     x[::3] = 0
@@ -91,7 +96,7 @@ def test_zeros_stay_zero_and_no_sign_changes(mode, codec):
 
 
 @either_way
-@for_both
+@for_each_codec
 @pytest.mark.parametrize("scale", [2.0**15, 2.0**16, 2.0**-21, -1.0])
 def test_a_power_of_two_and_the_key_change_no_level(mode, codec, scale):
     x = draw_every_mode()
@@ -100,7 +105,7 @@ def test_a_power_of_two_and_the_key_change_no_level(mode, codec, scale):
 
 
 @either_way
-@for_both
+@for_each_codec
 @pytest.mark.parametrize("kind", ["normal", "wide", "outliers"])
 def test_padding_zeros_change_no_level(mode, codec, kind):
     for seed in range(16):
@@ -114,7 +119,8 @@ def test_padding_zeros_change_no_level(mode, codec, kind):
 @pytest.mark.parametrize(
     ("codec", "tolerance"),
     # A step of sqrt8's top, and half the 2 units between two phases of sqrt4's code 7, which begins at 42 units.
-    [(C.sqrt8(), 2**-13 + 2**-22), (C.sqrt4(), 1 / 42)],
+    # For sqrt5, it is half the 4 units of code 14, which begins at 182.
+    [(C.sqrt8(), 2**-13 + 2**-22), (C.sqrt5(), 2 / 182), (C.sqrt4(), 1 / 42)],
     ids=repr,
 )
 @pytest.mark.parametrize("signs", [[1.0], [-1.0], [1.0, -1.0, 0.0, 1.0]], ids=str)
@@ -153,7 +159,8 @@ def train(pipeline, weight, compute_gradients, peak_rate, steps=400):
     return weight
 
 
-def test_sqrt4_reaches_the_dense_loss_if_each_rank_holds_another_class():
+@pytest.mark.parametrize("name", ["sqrt5", "sqrt4"])
+def test_narrow_codes_reach_the_dense_loss_if_each_rank_holds_another_class(name):
     generator = torch.Generator().manual_seed(0)
     # As in pretrained features, most of each input is shared by all classes.
     centers = torch.randn(128, generator=generator) + 0.06 * torch.randn(10, 1, 128, generator=generator)
@@ -164,23 +171,26 @@ def test_sqrt4_reaches_the_dense_loss_if_each_rank_holds_another_class():
         batch = inputs[:, torch.randint(256, (64,), generator=generator)]
         return ((batch @ weight.T).softmax(2) - targets).mT @ batch / 64
 
-    weights = (train(pipeline, torch.zeros(10, 128), compute_gradients, 0.03) for pipeline in (None, "sqrt4"))
+    weights = (train(pipeline, torch.zeros(10, 128), compute_gradients, 0.03) for pipeline in (None, name))
     dense, compressed = (-((inputs @ weight.T).log_softmax(2) * targets).sum(2).mean() for weight in weights)
     assert compressed - dense < 0.003
 
 
-def test_sqrt4_learns_small_outputs_beside_one_with_30000_times_their_weight():
+@pytest.mark.parametrize("name", ["sqrt5", "sqrt4"])
+def test_narrow_codes_learn_small_outputs_beside_one_with_30000_times_their_weight(name):
     importance, truth = torch.tensor([3e4] + [1.0] * 31), 0.3 * draw_values("normal", 1024, 0).view(32, 32)
 
     def compute_gradients(weight, generator):
         x, noise = torch.randn(2, 4, 32, 32, generator=generator)
         return x.mT @ ((x @ (weight - truth) + 0.3 * noise) * importance) / 32
 
-    weight = train("sqrt4", torch.zeros(32, 32), compute_gradients, 0.02)
+    weight = train(name, torch.zeros(32, 32), compute_gradients, 0.02)
     assert (weight - truth)[:, 1:].square().sum() < 0.003 * truth[:, 1:].square().sum()
 
 
-@pytest.mark.parametrize(("pipeline", "ratio", "factor"), [("sqrt8", 15_000.0, 1.5), ("sqrt4", 10_000.0, 2.5)])
+@pytest.mark.parametrize(
+    ("pipeline", "ratio", "factor"), [("sqrt8", 15_000.0, 1.5), ("sqrt5", 10_000.0, 1.5), ("sqrt4", 10_000.0, 2.5)]
+)
 def test_small_input_columns_are_learned_beside_a_large_one(pipeline, ratio, factor):
     scale = torch.tensor([ratio] + [1.0] * 31)
     truth = 0.2 * draw_values("normal", 1024, 0).view(32, 32) / scale
@@ -207,7 +217,7 @@ def test_a_few_tiny_elements_do_not_coarsen_the_others_under_sqrt4(mode, tiny, p
 
 
 @either_way
-@for_both
+@pytest.mark.parametrize("codec", [C.sqrt8(), C.sqrt4()], ids=repr)
 def test_the_variant_for_weights_rounds_to_the_nearest_square_and_keeps_a_decoded_block(mode, codec):
     codec, x = codec._adapt(to_weights=True), torch.cat([draw_every_mode(), draw_values("normal", 2**16, 0)])
     x = x[x != 0]  # a block with one magnitude has a fitted phase
@@ -223,7 +233,7 @@ def test_the_variant_for_weights_rounds_to_the_nearest_square_and_keeps_a_decode
 
 
 @pytest.mark.filterwarnings("ignore:.*receives weights and rounds them")
-@pytest.mark.parametrize(("name", "error"), [("sqrt8", 0.008), ("sqrt4", 0.13)])
+@pytest.mark.parametrize(("name", "error"), [("sqrt8", 0.008), ("sqrt5", 0.008), ("sqrt4", 0.13)])
 @pytest.mark.parametrize(
     "text",
     [
@@ -242,7 +252,7 @@ def test_weights_that_are_sent_again_and_again_do_not_drift(text, name, error):
     assert trees[0].double().dist(weight.double()) < error * weight.double().norm()
 
 
-@for_both
+@for_each_codec
 def test_gossip_rounds_to_nearest_as_it_does_under_sync_params(codec):
     weights = [0.02 * draw_values("normal", 4096, seed) for seed in range(2)]
     first, second = (round_trip(codec._adapt(to_weights=True), weight) for weight in weights)
@@ -250,7 +260,7 @@ def test_gossip_rounds_to_nearest_as_it_does_under_sync_params(codec):
     torch.testing.assert_close(run.trees[0], weights[0] + (second - first) / 2, rtol=0, atol=1e-7)
 
 
-@for_both
+@for_each_codec
 @pytest.mark.parametrize("order", [1, -1])
 def test_pseudo_gradients_are_dithered_like_gradients(codec, order):
     pipeline = pc.chain(*[pc.diloco(1, outer=pc.sgd(1.0)), pc.compress(codec)][::order], pc.all_gather_avg())

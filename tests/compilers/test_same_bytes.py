@@ -40,6 +40,7 @@ BLOCK_CODECS = [
     codecs.int8,
     codecs.sqrt8,
     lambda block=32: codecs.sqrt4(block + block % 2),
+    lambda block=32: codecs.sqrt5(block + -block % 8),
     codecs.int4,
     codecs.sign,
     codecs.int2,

@@ -35,6 +35,7 @@ CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
     "sqrt8": with_variants(st.builds(codecs.sqrt8, BLOCKS)),
     "sqrt4": with_variants(st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2))),
+    "sqrt5": st.builds(codecs.sqrt5, st.just(32) | BLOCKS.map(lambda block: block + -block % 8)),
     "int4": st.builds(codecs.int4, BLOCKS),
     "sign": st.builds(codecs.sign, BLOCKS),
     "int2": st.builds(codecs.int2, BLOCKS),
@@ -155,9 +156,9 @@ def test_default_blocks_with_bfloat16_scales_match_eager_bitwise(codec, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt5, codecs.sqrt4])
 def test_tiles_of_many_tiny_dithered_blocks_match_eager_bitwise(make, kind):
-    assert_matches_eager(Case(make(2), 1501, kind, cuts=(700,)), try_hop)
+    assert_matches_eager(Case(make(8 if make is codecs.sqrt5 else 2), 1501, kind, cuts=(700,)), try_hop)
 
 
 def test_a_block_of_sqrt4_whose_weighted_distances_wrap_to_zero_keeps_its_hashed_phase():

@@ -44,6 +44,7 @@ SIZES: dict[pc.Codec, tuple[int, int, int, int]] = {  # for 1, 9, 1000 and 65537
     C.fp4("e3m0"): (1 + 2, 5 + 2, 500 + 16, 32769 + 2 * 513),
     C.rotated(C.int4(stochastic=True)): (5, 9, 500 + 4 * 16, 32769 + 4 * 1025),
     C.rotated("int2", block=8): (1 + 2, 3 + 2, 250 + 16, 16385 + 2 * 513),
+    C.sqrt5(): (2 + 2, 7 + 2, 625 + 2 * 32, 32769 + 8193 + 2 * 2049),
 }
 CODECS = tuple(SIZES)
 REDUCERS = tuple(mean for mean in PLAIN_MEANS if not mean.native and mean != pc.average())

@@ -17,7 +17,8 @@ from ptcollect.kernels.dispatch import run_eagerly
 from tests.support.hops import Case
 from tests.triton_kernels.compiler import compile_launches, count_accesses, count_divisions, measure_registers
 
-PER_THREAD = 8  # elements, with the default blocks
+PER_THREAD = 8  # elements of a 16-bit format; a thread has twice as many codes
+MIN_ACCESS = {"bf16": 8, "sqrt5": 1, "sqrt4": 2}  # bytes, if not those of four 8-bit codes
 needs_blackwell = pytest.mark.skipif(triton.__version__.startswith("3.2."), reason="sm_120 needs Triton 3.3")
 
 
@@ -65,6 +66,7 @@ def assert_checked_at_first_use(codec, variant, binaries):
         ("int8", (512, 512), codecs.int8()),
         ("int8", (36, 28), codecs.int8(64)),  # small leaves shorten the blocks
         ("sqrt8", (512, 512), codecs.sqrt8()),
+        ("sqrt5", (64, 192), codecs.sqrt5()),
         ("sqrt4", (64, 192), codecs.sqrt4()),
         ("int4", (36, 28), codecs.int4()),
         ("bf16", (36, 28), codecs.bf16()),
@@ -73,7 +75,8 @@ def assert_checked_at_first_use(codec, variant, binaries):
 def test_ring_all_reduce_compiles_to_four_vectorized_kernel_variants(name, small, codec):
     # Chunks begin within leaves, and their codes follow 5 or 19 scales: neither is a multiple of 16 bytes.
     leaves = [torch.ones(shape) for shape in [(96, 96), *small]]
-    variants, vectors = compile_ring(name, leaves), PER_THREAD // gpu.VECTOR
+    per_thread = PER_THREAD if name == "bf16" else 2 * PER_THREAD
+    variants, vectors = compile_ring(name, leaves), per_thread // gpu.VECTOR
     assert len(variants) == 4
     for variant, binaries in variants.items():
         assert_checked_at_first_use(codec, variant, binaries)
@@ -81,11 +84,9 @@ def test_ring_all_reduce_compiles_to_four_vectorized_kernel_variants(name, small
         assert loads[16] == vectors * (bool(variant.x) + variant.carried + variant.adds_residual)
         assert stores[16] == vectors * (variant.residual + bool(variant.out))
         for binary in binaries:  # four codes at a time, too
-            assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) >= {"bf16": 8, "sqrt4": 2}.get(
-                name, 4
-            )
-        # Quantization divides each element by its scale, and a thread holds parts of two blocks.
-        assert count_divisions(binaries[0]) <= (PER_THREAD + 3 if variant.encodes and name != "bf16" else 0)
+            assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) >= MIN_ACCESS.get(name, 4)
+        # Quantization divides each element by its scale, and a thread holds a part of one block.
+        assert count_divisions(binaries[0]) <= (per_thread + 3 if variant.encodes and name != "bf16" else 0)
 
 
 def test_ring_all_reduce_with_unaligned_chunks_compiles_to_four_kernel_variants():
@@ -103,7 +104,7 @@ def test_kernel_has_division_instructions_only_if_the_divisor_is_not_one():
     assert min(count_accesses(plain, "ld") + count_accesses(plain, "st")) == 8  # bfloat16 leaves
 
 
-@pytest.mark.parametrize("name", ["sqrt8", "sqrt4"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt5", "sqrt4"])
 @pytest.mark.parametrize("to_weights", [False, True])
 def test_divisions_round_to_nearest_and_keep_subnormals(name, to_weights):
     codec = codecs.by_name(name)._adapt(to_weights=to_weights)
@@ -114,7 +115,7 @@ def test_divisions_round_to_nearest_and_keep_subnormals(name, to_weights):
 
 
 @pytest.mark.parametrize("target", ["sm_89", pytest.param("sm_120", marks=needs_blackwell)])
-@pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int4", "bf16"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt5", "sqrt4", "int4", "bf16"])
 def test_the_kernels_for_consumer_gpus_are_vectorized_without_spills(name, target):
     codec = codecs.by_name(name)
     hop, *packers = compile_hop(Case(codec, 8, residual="added", grain=4), target)
@@ -124,7 +125,7 @@ def test_the_kernels_for_consumer_gpus_are_vectorized_without_spills(name, targe
     for binary in (hop, *sums):
         assert f".target {target}" in binary.asm["ptx"]
         assert count_accesses(binary, "st")[16] > 0
-        assert min(count_accesses(binary, "ld")) >= codec.fused_format.bits * gpu.VECTOR // 8
+        assert min(count_accesses(binary, "ld")) >= (2 if name == "int4" else MIN_ACCESS.get(name, 4))
         assert measure_registers(binary)[1] == 0
 
 
@@ -146,7 +147,7 @@ def test_non_default_block_sizes_are_vectorized_without_spills(codec):
 
 @pytest.mark.parametrize(
     "codec",
-    [codecs.int8(gpu.MAX_BLOCK), codecs.sqrt8(), codecs.sqrt4(), codecs.int4(), codecs.bf16(), codecs.fp16()],
+    [codecs.int8(gpu.MAX_BLOCK), *map(codecs.by_name, ["sqrt8", "sqrt5", "sqrt4", "int4", "bf16", "fp16"])],
     ids=repr,
 )
 def test_amd_kernels_are_vectorized_without_spills(codec):

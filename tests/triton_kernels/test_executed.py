@@ -28,7 +28,7 @@ HOPS = {
     "mean": {"numel": NUMEL, "grain": 4, "carried": False, "received": False, "residual": "added", "waits": True},
 }
 for_each_target = pytest.mark.parametrize("target", ["sm_75", "sm_90"])
-for_each_codec = pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int8", "int4", "bf16", "fp16"])
+for_each_codec = pytest.mark.parametrize("name", ["sqrt8", "sqrt5", "sqrt4", "int8", "int4", "bf16", "fp16"])
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +42,7 @@ def run_kernel(codec, hop):
     return packet
 
 
-@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt5, codecs.sqrt4])
 def test_a_seed_reaches_the_compiled_dither(make):
     codec, x = make(seed=7), torch.arange(300.0).sin()
     with execute_launches("sm_90"):
@@ -108,7 +108,7 @@ def list_last_tiles(columns, rows):
 
 
 @pytest.mark.parametrize("packets", [1, 2])
-@pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "bf16"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt5", "sqrt4", "bf16"])
 def test_the_last_tiles_beyond_int32_equal_the_cpus(name, packets):
     """Only these tiles are executed, so the rest of the memory is never touched."""
     codec = codecs.by_name(name)

@@ -16,7 +16,7 @@ from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
 from ptcollect.kernels.self_check import passes_check, passes_sum_check
-from tests.codecs import test_sqrt4, test_sqrt8
+from tests.codecs import test_sqrt4, test_sqrt5, test_sqrt8
 from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded, with_variants
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
@@ -24,11 +24,13 @@ CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
     "sqrt8": with_variants(st.builds(codecs.sqrt8, BLOCKS)),
     "sqrt4": with_variants(st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2))),
+    "sqrt5": st.builds(codecs.sqrt5, st.just(32) | BLOCKS.map(lambda block: block + -block % 8)),
     "int4": st.builds(codecs.int4, BLOCKS),
     "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
     "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),
 }
-QUANTIZERS = [codecs.int8(), codecs.sqrt8(), codecs.sqrt4(), codecs.int4(), codecs.int8(100), codecs.int4(3000)]
+DITHERED = [codecs.sqrt8, codecs.sqrt5, codecs.sqrt4]
+QUANTIZERS = [*(make() for make in DITHERED), codecs.int8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)]
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +56,7 @@ def test_fused_codec_kernel_matches_eager_bitwise(name, aligned, data):
     assert_matches_eager(case, run_triton)
 
 
-@pytest.mark.parametrize("make", [codecs.sqrt8, codecs.sqrt4])
+@pytest.mark.parametrize("make", DITHERED)
 def test_a_seed_reaches_the_dither(make):
     x = torch.arange(700.0).sin()
     packets = [run_triton(make(seed=seed), Hop(Row.over(x), x.dtype)) for seed in (0, 7)]
@@ -163,7 +165,7 @@ def test_kernel_self_checks_pass_for_codecs_adapted_to_a_chunk_size(name):
         assert passes_check(codec.fused_format, variant, device, reference)
 
 
-@pytest.mark.parametrize(("make", "tests"), [(codecs.sqrt8, test_sqrt8), (codecs.sqrt4, test_sqrt4)])
+@pytest.mark.parametrize(("make", "tests"), list(zip(DITHERED, [test_sqrt8, test_sqrt5, test_sqrt4], strict=True)))
 def test_sqrt_codecs_match_eager_at_every_quantization_boundary(make, tests):
     x = tests.list_boundaries()
     codec = make(len(x))

@@ -45,9 +45,11 @@ def assert_neither_fuses_nor_flushes(binary):
     assert not [opcode for opcode in opcodes if re.match(r"FFMA|F(ADD|MUL).*\.FTZ", opcode)]
 
 
-# Blackwell has instructions for pairs of floats. These three formats reach every product in the kernels.
+# Blackwell has instructions for pairs of floats. These formats reach every product in the kernels.
 @pytest.mark.skipif(MINOR_RELEASE < 3, reason="Blackwell needs Triton 3.3")
-@pytest.mark.parametrize(("name", "target"), [("sqrt8", "sm_120"), ("sqrt4", "sm_100"), ("bf16", "sm_120")])
+@pytest.mark.parametrize(
+    ("name", "target"), [("sqrt8", "sm_120"), ("sqrt5", "sm_120"), ("sqrt4", "sm_100"), ("bf16", "sm_120")]
+)
 def test_the_kernels_for_blackwell_round_each_operation(name, target):
     assert_neither_fuses_nor_flushes(compile_sum(name, target))
     assert_neither_fuses_nor_flushes(compile_hop(name, target))
