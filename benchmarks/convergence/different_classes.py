@@ -30,6 +30,7 @@ SEEDS = 5
 SQRT4_WITH_FEEDBACK = 'chain(error_feedback(), bucketize(), compress("sqrt4"), average())'
 PIPELINES = {
     '`"sqrt8"`': "sqrt8",
+    '`"sqrt5"`': "sqrt5",
     '`"sqrt4"`': "sqrt4",
     '`"sqrt4"` with error feedback': SQRT4_WITH_FEEDBACK,
 }

@@ -1,12 +1,13 @@
-"""Count the further steps that codecs need to reach the loss of uncompressed training, under AdamW and Muon.
+"""Count the further steps that codecs need to reach the loss of uncompressed training, under AdamW, Muon and SGD.
 
 A small Llama is trained from scratch on the words of Python's standard library, on 4 simulated ranks. The runs of one
 seed have the same initial weights and batches, and see no sequence twice. The learning rate stays constant after its
 warm-up, so that a run can continue until it reaches the target. In place of a decay, a moving average of the weights is
-evaluated. All runs together take about two hours of one core, which need not be idle.
+evaluated. All runs together take about four hours of one core, which need not be idle.
 
 Those ranks draw from the same text, which hides a codec's bias. The study "classes" has the model and the ranks of
-`different_classes` instead.
+`different_classes` instead, and "SGD" trains a convolutional net on the same digits. Both read the loss on the training
+images: they see each image many times, so their held-out loss stops falling, and then tells nothing about steps.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import argparse
 import functools
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from statistics import mean, stdev
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
@@ -31,7 +33,7 @@ from benchmarks.convergence.update_error import Float32Products
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 
-PIPELINES = ("bf16", "sqrt8", "sqrt4", "int4")
+PIPELINES = ("bf16", "sqrt8", "sqrt5", "sqrt4", "int4")
 WITH_FEEDBACK = {
     f'chain(error_feedback(), bucketize(), compress("{codec}"), average())': f'`"{codec}"` with error feedback'
     for codec in ("sqrt8", "sqrt4")
@@ -39,6 +41,7 @@ WITH_FEEDBACK = {
 RANKS = 4
 SEQUENCES = 4  # of a rank in a step
 LENGTH = 64
+IMAGES = 16  # of a rank in a step
 HELD_OUT = 256  # sequences
 WARMUP = 50
 
@@ -53,8 +56,9 @@ class Study:
     width: int = 128
     vocabulary: int = 2048
     dense_steps: int = 600
-    seeds: int = 3
-    has_class_per_rank: bool = False
+    seeds: int = 5
+    task: str = "text"
+    """A key of `TASKS`."""
 
     @property
     def evaluated_steps(self) -> range:
@@ -65,17 +69,19 @@ STUDIES = {
     "AdamW": Study("AdamW, 0.95M", "AdamW"),
     "Muon": Study("Muon, 0.95M", "Muon"),
     # A smaller model affords the seeds that a standard error of 0.6 % needs.
+    "AdamW-small": Study("AdamW, 0.17M", "AdamW", ("sqrt5",), width=64, vocabulary=512, dense_steps=400, seeds=8),
     "Muon-small": Study(
         "Muon, 0.17M",
         "Muon",
-        pipelines=("bf16", "sqrt8", "sqrt4", *WITH_FEEDBACK),
+        pipelines=("bf16", "sqrt8", "sqrt5", "sqrt4", *WITH_FEEDBACK),
         width=64,
         vocabulary=512,
         dense_steps=400,
         seeds=16,
     ),
+    "SGD": Study("SGD, convolutions", "SGD", ("sqrt8", "sqrt5", "sqrt4"), dense_steps=400, seeds=10, task="images"),
     "classes": Study(
-        "AdamW, a class per rank", "AdamW", pipelines=("sqrt8", "sqrt4", SQRT4_WITH_FEEDBACK), has_class_per_rank=True
+        "AdamW, a class per rank", "AdamW", ("sqrt8", "sqrt5", "sqrt4", SQRT4_WITH_FEEDBACK), seeds=10, task="classes"
     ),
 }
 
@@ -96,7 +102,9 @@ def build_model(study: Study) -> nn.Module:
 
 
 def build_optimizers(model: nn.Module, name: str) -> list[torch.optim.Optimizer]:
-    """Build AdamW for all parameters or, for ``"Muon"``, Muon for the layers' matrices and AdamW for the rest."""
+    """Build the optimizer `name`. Muon gets only the layers' matrices, and AdamW the rest."""
+    if name == "SGD":
+        return [torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)]
     matrices, others = [], []
     for path, param in model.named_parameters():
         uses_muon = name == "Muon" and ".layers." in path and param.ndim == 2
@@ -124,9 +132,48 @@ class TextTask:
         return evaluate(model, self.held_out)
 
 
+class ClassesTask(DigitsTask):
+    """The task of `different_classes`, which is evaluated on its training images."""
+
+    def __init__(self, study: Study, seed: int) -> None:
+        super().__init__(seed, shuffled=False)
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> float:
+        return mean(self.compute_loss(model, rows).item() for rows in self.rows_by_rank)
+
+
+class ImageTask:
+    """A convolutional net of 56,000 parameters on the digits, with the methods of `DigitsTask`."""
+
+    def __init__(self, study: Study, seed: int) -> None:
+        from sklearn.datasets import load_digits
+
+        digits = load_digits()
+        self.images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 8 - 1
+        self.labels = torch.tensor(digits.target)
+        torch.manual_seed(seed)
+        self.model = nn.Sequential(
+            *(nn.Conv2d(1, 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.ReLU(), nn.Conv2d(64, 64, 3), nn.ReLU()),
+            *(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)),
+        )
+
+    def compute_losses(self) -> Iterator[Tensor]:
+        """Yield each rank's loss on its next batch."""
+        for rows in torch.randint(len(self.labels), (RANKS, IMAGES)):
+            yield F.cross_entropy(self.model(self.images[rows]), self.labels[rows], label_smoothing=0.1)
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> float:
+        return F.cross_entropy(model(self.images), self.labels, label_smoothing=0.1).item()
+
+
+TASKS: dict[str, Callable[[Study, int], Any]] = {"text": TextTask, "images": ImageTask, "classes": ClassesTask}
+
+
 def train(pipeline: str, study: Study, seed: int) -> Iterator[tuple[int, float]]:
-    """Yield each evaluated step with its held-out loss."""
-    task = DigitsTask(seed, shuffled=False) if study.has_class_per_rank else TextTask(study, seed)
+    """Yield each evaluated step with its loss."""
+    task = TASKS[study.task](study, seed)
     model = task.model
     averaged = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.97))
     optimizers = build_optimizers(model, study.optimizer)
@@ -212,7 +259,8 @@ def main() -> None:
     for name in args.studies:
         study = replace(STUDIES[name], pipelines=args.pipelines or STUDIES[name].pipelines)
         for seed in args.seeds or range(study.seeds):
-            key = f"{name}, seed {seed}"
+            # Some pipelines get their own entry, so that the others keep theirs, with their own dense run.
+            key = ", ".join([name, f"seed {seed}", *(args.pipelines or ())])
             results[key] = measure_seed(study, seed)
             print(key, results[key], flush=True)
             if args.save:
