@@ -58,6 +58,7 @@ class _Sqrt5(NarrowDithered):
     name = "sqrt5"
     bits = 5
     _layout = SQRT5
+    _row_unit = 16  # 8 codes take 5 bytes, after which the headers of the next packet would be misaligned
     block: int = 32
     seed: int = 0
 

@@ -142,7 +142,7 @@ def _warn_once(form: Format, device: torch.device, failure: Failure) -> None:
 
 
 def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bool:
-    samples = _draw_samples(8 * max(form.block, 512) + 2 * gpu.VECTOR)
+    samples = _draw_samples(8 * max(form.block, 512) + 4 * gpu.VECTOR)
     packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
     expected = Row.over(torch.zeros_like(samples[0]))
     reference(Hop(expected, received=packets[0], keep=0.0, out=expected), False)

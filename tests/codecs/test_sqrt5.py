@@ -64,3 +64,11 @@ def test_weights_are_sent_as_by_sqrt8():
     )
     assert torch.equal(five.trees[0], eight.trees[0])
     assert five.bytes == eight.bytes
+
+
+@pytest.mark.parametrize("nodes", [None, 2])
+def test_rows_with_an_odd_number_of_short_blocks_keep_their_headers_aligned(nodes):
+    for numel in range(8, 400, 24):
+        grads = [draw_values("normal", numel, rank) for rank in range(4)]
+        mean = torch.stack(grads).double().mean(0)
+        assert pc.simulate("sqrt5", grads, nodes=nodes, backend="nccl").trees[0].dist(mean) < 0.15 * mean.norm()

@@ -32,7 +32,7 @@ def test_batched_encoding_matches_encoding_each_row(codec, least):
 
 
 @pytest.mark.parametrize(
-    "name", ["int8", "sqrt8", "sqrt4", "int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated", "topk"]
+    "name", ["int8", "sqrt8", "sqrt5", "sqrt4", "int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated", "topk"]
 )
 def test_padding_costs_few_bytes_and_no_precision(name):
     codec = C.by_name(name)

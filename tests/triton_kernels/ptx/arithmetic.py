@@ -163,6 +163,7 @@ _OPERATIONS = {
     "cvt": _convert,
     "cvta": _convert,
     "div": _divide,
+    "popc": lambda _, a: np.bitwise_count(a),
     "prmt": _permute_bytes,
     "redux": _reduce_warp,
     "rem": lambda _, a, b: np.fmod(a, b),
