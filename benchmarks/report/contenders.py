@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import ptcollect as pc
 from benchmarks.harness.hooks import PIPELINES, RIVALS
+from ptcollect.commands.arguments import read_pipeline
 
+CODECS = ("sqrt8", "sqrt4", "int8", "int4", "bf16", "fp16")
+"""The codecs that have Triton kernels. The report checks the bytes of each, and times those that are named sqrt."""
+SQRT_CODECS = tuple(name for name in CODECS if name.startswith("sqrt"))
 README_CHAIN = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
 
 # The largest relative error that passes. It leaves room, because the error of a ring grows with its size.
@@ -43,7 +47,8 @@ CONTENDERS = {
     "fp16": Contender(RIVALS["fp16"], _BOUNDS["fp16"], "fp16"),
     "powersgd": Contender(RIVALS["powersgd"], _NO_BOUND, "powersgd"),
     "readme": _describe_hook("sqrt8, shard, all-to-all", _BOUNDS["sqrt8"], README_CHAIN),
-    **{name: _describe_short_name(name) for name in ("dense", "bf16", "sqrt8", "sqrt4", "int8")},
+    **{name: _describe_short_name(name) for name in ("dense", "bf16", *SQRT_CODECS, "int8")},
+    "hook_sqrt8": replace(_describe_short_name("sqrt8"), title='"sqrt8" as a hook', pipeline=read_pipeline("sqrt8")),
     "ring": _describe_hook("ring", _BOUNDS["dense"], PIPELINES["ring"]),
     **{
         f"ring_{name}": _describe_hook(f"ring with {name}", _BOUNDS.get(name, _NO_BOUND), pipeline)

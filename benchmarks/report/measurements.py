@@ -120,7 +120,7 @@ def _check_step(training: Training) -> Check:
             part.copy_(grad.flatten())
 
         param.register_hook(keep_local_gradient)
-    with _count_launches() as launches:
+    with count_launches() as launches:
         training.compute_gradients(training.draw_batch())
         result = torch.cat([param.grad.flatten() for param in params])
         training.update_weights()
@@ -134,7 +134,7 @@ def _check_step(training: Training) -> Check:
 
 
 @contextlib.contextmanager
-def _count_launches() -> Iterator[Counter[str]]:
+def count_launches() -> Iterator[Counter[str]]:
     launches: Counter[str] = Counter()
 
     def count_calls(module: Any, function: str, language: str) -> Any:

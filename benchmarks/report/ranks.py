@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import multiprocessing
 import os
 import tempfile
@@ -20,15 +21,20 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from benchmarks.harness.shared_gpu import list_shared_gpu_settings
 from ptcollect.measure.devices import get_device_id, wait_for_ranks
 
 _HOST = "127.0.0.1"
-_LOG_LINES = 30
+_LOG_LINES = 150  # enough for the stacks of ranks that hang
 _EXIT_SECONDS = 10
 
 
 class PartError(Exception):
     """A part of the report has failed. The first line of the message says how."""
+
+
+class PartStoppedError(Exception):
+    """The rest of a part cannot run."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +43,13 @@ class Layout:
     ranks: int
     nodes: int = 1
     """The number of nodes that the ranks are told of. They are all on this machine."""
+    gpus: int = 0
+    """The number of GPUs that the ranks are dealt to."""
+    has_process_group: bool = True
+
+    @property
+    def shares_gpu(self) -> bool:
+        return 0 < self.gpus < self.ranks
 
 
 class Answer(NamedTuple):
@@ -49,8 +62,8 @@ class Answer(NamedTuple):
 class Ranks:
     """One process for each rank of `layout`. They start with the first part, and serve the next ones too."""
 
-    def __init__(self, layout: Layout, start_timeout: float) -> None:
-        self.layout, self.start_timeout = layout, start_timeout
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
         self._processes: dict[Connection, BaseProcess] = {}
         self._resources = contextlib.ExitStack()
         self._cannot_start = False
@@ -59,17 +72,20 @@ class Ranks:
         """Call `part` with its device on every rank, and return the result of rank 0 and the warnings of all.
 
         Raises:
-            PartError: a rank raised or exited, or did not finish within `timeout` seconds.
+            PartError: a rank raised or exited, or did not start and finish within `timeout` seconds.
+            PartStoppedError: the ranks could not connect in an earlier call.
         """
         if self._cannot_start:
-            raise PartError("Not run, because the ranks could not connect.")
+            raise PartStoppedError("Not run, because the ranks could not connect.")
+        deadline = time.monotonic() + timeout
         if not self._processes:
             self._cannot_start = True
-            self._start()
+            self._start(timeout)
             self._cannot_start = False
+        timeout = max(deadline - time.monotonic(), 0)
         for pipe in self._processes:
             with contextlib.suppress(OSError):  # `_collect` reports a rank that has exited
-                pipe.send(part)
+                pipe.send((part, timeout))
         return self._collect(timeout)
 
     def close(self, patience: float = _EXIT_SECONDS) -> None:
@@ -84,7 +100,7 @@ class Ranks:
         self._processes.clear()
         self._resources.close()
 
-    def _start(self) -> None:
+    def _start(self, timeout: float) -> None:
         self._log = Path(self._resources.enter_context(tempfile.TemporaryDirectory()), "log")
         self._log.touch()
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
@@ -96,7 +112,7 @@ class Ranks:
             process.start()
             theirs.close()
             self._processes[ours] = process
-        self._collect(self.start_timeout)
+        self._collect(timeout)
 
     def _collect(self, timeout: float) -> Answer:
         deadline, pipes = time.monotonic() + timeout, list(self._processes)
@@ -109,7 +125,7 @@ class Ranks:
             if errors or not ready:
                 output = self._log.read_text("utf-8", "replace").splitlines()[-_LOG_LINES:]
                 self.close(patience=0)
-                errors = errors or [f"No result within {timeout:g} s. If it is only slow, raise --timeout."]
+                errors = errors or [f"No result within {round(timeout, 1):g} s. If it is only slow, raise --timeout."]
                 errors += [f"Rank {rank} had warned: {text}" for rank, text in notes]
                 raise PartError("\n".join([*errors, *(["The ranks' last output:", *output] if output else [])]))
         return Answer(answers[pipes[0]].result, notes)
@@ -126,6 +142,7 @@ def _serve_parts(layout: Layout, rank: int, port: int, log: Path, pipe: Connecti
     with log.open("a") as file:  # NCCL_DEBUG would bury the progress
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
+    faulthandler.enable()
     caught: list[warnings.WarningMessage] = []
 
     def list_warnings() -> tuple[tuple[int, str], ...]:
@@ -136,19 +153,23 @@ def _serve_parts(layout: Layout, rank: int, port: int, log: Path, pipe: Connecti
         pipe.send(Answer())
         while True:
             try:
-                part = pipe.recv()
+                part, timeout = pipe.recv()
             except EOFError:
                 break
+            # The stacks reach the log just before the parent gives up.
+            faulthandler.dump_traceback_later(max(timeout - 1, 1))
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("default", RuntimeWarning)  # such as a Triton kernel that fails its check
                 result = part(device)
+            faulthandler.cancel_dump_traceback_later()
             pipe.send(Answer(result, list_warnings()))
     except Exception as error:
         summary = f"{type(error).__name__}: {error}".splitlines()[0]
         pipe.send(Answer(warnings=list_warnings(), error=f"{summary}\n{traceback.format_exc()}"))
         pipe.poll(None)  # an exit would raise errors on the other ranks, which could arrive first
     else:
-        dist.destroy_process_group()
+        if layout.has_process_group:
+            dist.destroy_process_group()
 
 
 def _connect(layout: Layout, rank: int, port: int) -> torch.device:
@@ -162,10 +183,14 @@ def _connect(layout: Layout, rank: int, port: int) -> torch.device:
         torch.set_num_threads(1)
     device = torch.device("cpu")
     if layout.device_type == "cuda":
-        device = torch.device("cuda", rank % torch.cuda.device_count())
+        if layout.shares_gpu:
+            os.environ.update(list_shared_gpu_settings(rank))
+        if layout.nodes > 1:  # two communicators run at the same time, which can deadlock without it
+            os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+        device = torch.device("cuda", rank % layout.gpus)
         torch.cuda.set_device(device)
-        if torch.cuda.device_count() < layout.ranks:  # NCCL rejects two ranks on one GPU of one host
-            os.environ.update(NCCL_HOSTID=f"host {rank}", NCCL_SOCKET_IFNAME="lo")
+    if not layout.has_process_group:
+        return device
     dist.init_process_group(
         "nccl" if device.type == "cuda" else "gloo",
         store=dist.TCPStore(_HOST, port),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
 import re
 import shlex
@@ -16,6 +16,7 @@ from benchmarks import ROOT
 OLDEST_TORCH = "2.6"
 SMALL_PACKAGES = {"optree": "0.14", "typing-extensions": "4.12"}
 """ptcollect's other dependencies, with their oldest releases."""
+PEERS = {"bitsandbytes": "0.45"}
 FOLDER = ROOT / "build" / f"gpu-report-{sys.implementation.cache_tag}"
 _PIP = [sys.executable, "-m", "pip", "install", "--no-deps"]  # so that it cannot replace torch
 
@@ -53,6 +54,23 @@ def require_packages(*, installs: bool, wheels: Path | None = None) -> None:
             f"The report needs {' and '.join(missing)}. Without a network, pass make a folder of their wheels as "
             f"WHEELS=folder. Otherwise, this leaves torch as it is:\n{shlex.join(_PIP + missing)}"
         )
+
+
+def install_peers(wheels: Path) -> None:
+    """Install the quantizers that the report compares with, if `wheels` has them. They are too large to download."""
+    packages = {name: oldest for name, oldest in PEERS.items() if any(wheels.glob(f"{name}-*.whl"))}
+    install_missing(packages, wheels)
+
+
+def cache_bytecode() -> None:
+    """If torch was installed without bytecode, keep that in `FOLDER`. Otherwise every rank might compile it again."""
+    spec = importlib.util.find_spec("torch")
+    if sys.pycache_prefix or Path(spec.cached).exists():
+        return
+    sys.pycache_prefix = str(FOLDER / "bytecode")
+    sys.dont_write_bytecode = False
+    os.environ["PYTHONPYCACHEPREFIX"] = sys.pycache_prefix
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 def install_missing(packages: dict[str, str], wheels: Path | None) -> None:

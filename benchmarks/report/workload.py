@@ -50,9 +50,18 @@ class Workload:
         sequences = -(-self.tokens // SIZES[self.size].context)
         return sequences, self.tokens // sequences
 
+    @property
+    def is_tiny(self) -> bool:
+        """Whether this run is a rehearsal, in which the parts without the model are tiny too."""
+        return self.size == "tiny"
+
+    @property
+    def vector_bytes(self) -> int:
+        """The size of the float32 vector on which the kernels are compared with a copy and with other quantizers."""
+        return 16 << 10 if self.is_tiny else 256 << 20
+
     def count_params(self) -> int:
-        with torch.device("meta"):
-            return sum(param.numel() for param in Transformer(SIZES[self.size]).parameters())
+        return _count_params(self.size)
 
 
 class Block(nn.Module):
@@ -88,7 +97,13 @@ class Transformer(nn.Module):
 
 
 @functools.cache
-def _build_model(size: str) -> Transformer:
+def _count_params(size: str) -> int:
+    with torch.device("meta"):
+        return sum(param.numel() for param in Transformer(SIZES[size]).parameters())
+
+
+@functools.cache
+def build_model(size: str) -> Transformer:
     """Return the initial model. It is drawn on the CPU, because different GPUs draw different values from one seed."""
     torch.default_generator.manual_seed(0)
     return Transformer(SIZES[size])
@@ -115,7 +130,7 @@ class Training:
     def __init__(self, workload: Workload, contender: Contender | None, device: torch.device) -> None:
         self.workload, self.device = workload, device
         self.generator = torch.Generator().manual_seed(1 + dist.get_rank())
-        self.model: nn.Module = copy.deepcopy(_build_model(workload.size)).to(device)
+        self.model: nn.Module = copy.deepcopy(build_model(workload.size)).to(device)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
         self.scaler = torch.amp.GradScaler(device.type, _LOSS_SCALE, enabled=workload.precision == "fp16")
         if contender is None:
@@ -133,12 +148,14 @@ class Training:
         vocabulary = SIZES[self.workload.size].vocabulary
         return torch.randint(vocabulary, (sequences, length + 1), generator=self.generator).to(self.device)
 
-    def compute_gradients(self, batch: Tensor) -> None:
+    def compute_gradients(self, batch: Tensor) -> Tensor:
+        """Run forward and backward, and return the loss."""
         self.optimizer.zero_grad()
         dtype = DTYPES[self.workload.precision]
         with torch.autocast(self.device.type, dtype, enabled=dtype != torch.float32):
             loss = self.model(batch)
         self.scaler.scale(loss).backward()
+        return loss.detach()
 
     def update_weights(self) -> None:
         self.scaler.step(self.optimizer)

@@ -1,13 +1,16 @@
 """`python -m benchmarks gpu_report` on CPUs; tests/cuda runs it on the stand-in GPUs."""
 
 import contextlib
+import json
 import os
 import re
 import subprocess
 import sys
 import time
 import warnings
+import zipfile
 from dataclasses import replace
+from functools import partial
 from importlib import metadata
 from unittest import mock
 
@@ -19,11 +22,16 @@ from benchmarks import ROOT
 from benchmarks.report import requirements
 from benchmarks.report.contenders import CONTENDERS, README_CHAIN
 from benchmarks.report.environment import describe_environment, run_device_tests
+from benchmarks.report.json_report import format_json
+from benchmarks.report.markdown import format_summary
 from benchmarks.report.measurements import Check, Rates, Steps
-from benchmarks.report.parts import Report
+from benchmarks.report.parts import list_stages, select_parts
 from benchmarks.report.prediction import predict_steps
-from benchmarks.report.ranks import Layout, PartError, Ranks
-from benchmarks.report.results import Comparison, Results, format_summary
+from benchmarks.report.ranks import Layout, PartError, PartStoppedError, Ranks
+from benchmarks.report.results import Comparison, LossCurve, QuantizerTiming, Results, Timing, Verdict
+from benchmarks.report.runner import Part, PartRun, Report
+from benchmarks.report.steps import compare_steps
+from benchmarks.report.text_training import train_on_text
 from benchmarks.report.workload import Workload
 from benchmarks.sync.gpu_report import main
 from ptcollect.foundation.files import write_file
@@ -63,7 +71,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     monkeypatch.setattr(sys, "argv", ["gpu_report", *options.split(), str(output)])
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     monkeypatch.setenv("PTCOLLECT_KERNELS", "0")
-    with mock.patch("benchmarks.report.parts.write_file", side_effect=write_file) as write:
+    with mock.patch("benchmarks.report.runner.write_file", side_effect=write_file) as write:
         assert main() == 1
 
     report = output.read_text()
@@ -81,6 +89,7 @@ def test_wrong_gradients_and_an_error_are_recorded_and_the_other_parts_are_kept(
     drafts = [call.args[1].decode() for call in write.call_args_list]
     assert any("has not finished" in each and "| plain DDP" in each and "| enlarge" not in each for each in drafts)
     assert "has not finished" not in report
+    assert list(json.loads(output.with_suffix(".json").read_text())["errors"]) == list(failures)
     printed = capsys.readouterr().out
     assert re.search(r"(?s)\] plain DDP \.\.\..*\] +FAILED.*\| plain DDP", printed)
     repeated = [CONTENDERS[name].title for name in ("sqrt4", "readme", "stock_bf16", "ddp")]
@@ -103,7 +112,7 @@ def crash(device):
 
 def test_a_part_that_hangs_or_crashes_raises_and_the_next_gets_new_ranks(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
-    with contextlib.closing(Ranks(Layout("cpu", 1), 100)) as ranks:
+    with contextlib.closing(Ranks(Layout("cpu", 1))) as ranks:
         assert ranks.run(print_and_return, 100).result == "cpu"
         with pytest.raises(PartError, match=r"(?s)No result within 0\.1 s.*last words"):
             ranks.run(hang, 0.1)
@@ -125,13 +134,107 @@ def warn_and_raise(device):
 
 def test_the_report_has_the_warnings_of_every_rank_also_from_a_part_that_fails(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
-    layout = Layout("cpu", 2)
-    results = Results(Workload("tiny", 32, "fp32", 2), {}, [Comparison(layout)])
-    with contextlib.closing(Ranks(layout, 100)) as ranks:
-        Report(results, tmp_path / "report.md", 100)._run_on(ranks, warn_on_ranks)
-        assert "- Warning: from all (ranks 0-1)\n- Warning: from one (rank 1)" in format_summary(results)
-        with pytest.raises(PartError, match="Rank 1 had warned: the cause"):
-            ranks.run(warn_and_raise, 100)
+    results = build_results(Layout("cpu", 2))
+
+    def warn(run):
+        run.call(warn_on_ranks)
+        run.call(warn_and_raise)
+
+    Report(results, tmp_path / "report.md").run_stages([[Part("warn", results.layout, 100, warn)]])
+    assert "- Warning: from all (ranks 0-1)\n- Warning: from one (rank 1)" in format_summary(results)
+    assert "Rank 1 had warned: the cause" in results.errors["warn"]
+
+
+def build_results(layout, **fields):
+    contenders = {name: CONTENDERS[name] for name in ("ddp", "sqrt8")}
+    return Results(Workload("gpt2", 2048, "bf16", 2), contenders, [Comparison(layout)], **fields)
+
+
+def answer_calls(function):
+    """Replace the ranks by ``function(part, *arguments)``."""
+    return mock.patch.object(PartRun, "call", lambda run, part, *arguments: function(part, *arguments))
+
+
+def test_a_failed_check_stops_nothing_and_a_part_without_time_stops_only_itself(tmp_path):
+    def check_twice(run):
+        run.check("wrong", lambda device: Verdict(False, "Planted."))
+        run.check("right", lambda device: Verdict(True))
+
+    results = build_results(Layout("cpu", 1))
+    stages = [[Part("late", results.layout, 0, check_twice)], [Part("prompt", results.layout, 100, check_twice)]]
+    with mock.patch.object(Ranks, "run", lambda ranks, part, seconds: mock.Mock(result=part(None), warnings=())):
+        Report(results, tmp_path / "report.md").run_stages(stages)
+        assert list(results.errors) == ["the rest of late", "prompt: wrong"]
+        assert read_rows(format_summary(results), "prompt") == [["1 of 2"]]
+        Report(results, tmp_path / "report.md", seconds=0).run_stages(stages[1:])
+        assert "the time was up" in results.errors["the rest of prompt"]
+
+
+@pytest.mark.parametrize("gpus", [1, 2])
+def test_a_part_that_reads_a_clock_runs_alone(gpus):
+    stages = select_parts(list_stages(build_results(Layout("cuda", 2, gpus=gpus))), None, None)
+    lone_parts = [stage[0].name for stage in stages if len(stage) == 1]
+    assert lone_parts == ["step"] * (gpus == 2) + ["speed", "host", "link"]
+
+
+def test_parts_are_selected_by_name_or_by_their_first_word():
+    stages = list_stages(build_results(Layout("cuda", 2, gpus=1)))
+    parts = [part for stage in select_parts(stages, ["training", "bytes int4"], 7) for part in stage]
+    assert [part.name for part in parts] == ["bytes int4", "training ddp", "training sqrt8", "training hook_sqrt8"]
+    assert {part.seconds for part in parts} == {7}
+    with pytest.raises(ValueError, match=r"expected one of 'step', .* got 'byte'"):
+        select_parts(stages, ["byte"], None)
+
+
+def test_ranks_that_share_a_gpu_give_no_step_time_and_no_prediction(tmp_path, capsys):
+    def answer(part, *arguments):
+        answers = {"describe_kernels": "fused", "measure_steps": Steps([0.777], 10**9, 10**9, Check(0.0, True, {}))}
+        return answers[part.__name__]
+
+    results = build_results(Layout("cuda", 2, gpus=1))
+    part = Part("step", results.layout, 100, lambda run: compare_steps(results.comparisons[0], run))
+    with answer_calls(answer), mock.patch("benchmarks.report.runner.describe_environment", str):
+        Report(results, tmp_path / "report.md").run_stages([[part]])
+    assert not results.errors
+    report = (tmp_path / "report.md").read_text()
+    assert read_rows(report, '"sqrt8"')[0] == ["1.00", "1.00", "0.00"]
+    assert "777" not in report + capsys.readouterr().out
+    assert json.loads(format_json(results))["comparisons"][0]["steps"]["sqrt8"]["seconds"] == []
+
+
+def test_a_training_that_misses_plain_ddps_loss_fails(tmp_path):
+    def answer(part, workload=None, name=None, steps=None):
+        if name is None:
+            return Verdict(True)
+        final_loss = {"ddp": 2.0, "sqrt8": 2.01, "hook_sqrt8": 2.1}[name]
+        return [3.0] + [final_loss] * (steps - 1), {"Triton run_hop": 1}
+
+    results = build_results(Layout("cpu", 2))
+    names = ("hook_sqrt8", "ddp", "sqrt8")
+    stages = [[Part(name, results.layout, 100, partial(train_on_text, name))] for name in names]
+    with answer_calls(answer):
+        Report(results, tmp_path / "report.md").run_stages(stages)
+    assert results.errors == {'loss of "sqrt8" as a hook': "The loss is 2.1450; expected 2.0500 within 2%."}
+
+
+def test_the_ratios_divide_by_their_baselines():
+    size = 256 << 20
+    results = build_results(
+        Layout("cuda", 2, gpus=1),
+        host_seconds={"no synchronization": [10, 50, 10], "stock_bf16": [12, 52, 12], "sqrt8": [13, 53, 90]},
+        kernels={"device copy": {size: Timing(1, 8)}, "sqrt8 encode": {size: Timing(1.25, 5)}},
+        quantizers={"sqrt4": QuantizerTiming(1, 3, 0.1), "bitsandbytes, 4 bits": QuantizerTiming(4, 4, 0.1)},
+        transfer_seconds={"stock_bf16": [2.0], "sqrt8": [1.1]},
+        loss_curves={"ddp": LossCurve(10, [2.0] * 10), "sqrt8": LossCurve(10, [3.0])},
+    )
+    assert list(json.loads(format_json(results))["ratios"].values()) == [
+        {"sqrt8": 1.5},
+        {"sqrt8 encode": 0.5},
+        {"sqrt4 encode": 0.25, "sqrt4 decode": 0.75},
+        {"sqrt8": 0.55},
+    ]
+    title = "Transfer behind a rate limit, over torch's bf16 hook's (2 ranks on one GPU)"
+    assert read_rows(format_summary(results), title) == [['"sqrt8"', "0.550"]]
 
 
 def test_the_report_without_a_gpu_says_what_to_run(monkeypatch, capsys):
@@ -152,10 +255,11 @@ def test_the_device_tests_without_a_gpu_say_once_what_to_run():
 
 
 def test_ranks_that_cannot_connect_are_not_started_again():
-    with contextlib.closing(Ranks(Layout("cpu", 2), start_timeout=0)) as ranks:
-        for message in ("No result within 0 s", "Not run, because the ranks could not connect"):
-            with pytest.raises(PartError, match=message):
-                ranks.run(str, 100)
+    with contextlib.closing(Ranks(Layout("cpu", 2))) as ranks:
+        with pytest.raises(PartError, match="No result within 0 s"):
+            ranks.run(str, 0)
+        with pytest.raises(PartStoppedError, match="Not run, because the ranks could not connect"):
+            ranks.run(str, 100)
 
 
 def test_predictions_use_the_rate_of_each_contenders_collectives():
@@ -190,6 +294,20 @@ def test_a_missing_package_is_named_with_its_pip_command():
         pytest.raises(SystemExit, match=r"-m pip install --no-deps 'optree>=0\.14'$"),
     ):
         requirements.require_packages(installs=False)
+
+
+def test_a_missing_package_is_installed_from_a_folder_of_wheels(tmp_path, monkeypatch):
+    with zipfile.ZipFile(tmp_path / "planted-1.0-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("planted-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: planted\nVersion: 1.0\n")
+        wheel.writestr("planted-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        wheel.writestr("planted-1.0.dist-info/RECORD", "")
+    monkeypatch.setattr(requirements, "SMALL_PACKAGES", {"planted": "1.0"})
+    monkeypatch.setattr(requirements, "FOLDER", tmp_path / "packages")
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("PYTHONPATH", "")
+    requirements.require_packages(installs=True, wheels=tmp_path)
+    assert metadata.version("planted") == "1.0"
+    assert os.environ["PYTHONPATH"] == str(tmp_path / "packages")
 
 
 def test_the_required_releases_are_those_of_the_package():

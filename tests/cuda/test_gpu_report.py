@@ -28,11 +28,11 @@ if __name__ == "__main__":
 def test_the_report_checks_and_predicts_the_readmes_chain_on_triton(tmp_path):
     script, output = tmp_path / "script.py", tmp_path / "report.md"
     script.write_text(SCRIPT)
-    options = "--size tiny --tokens 32 --precision fp16 --repetitions 1 --contenders fp16 readme --output"
+    options = "--parts step --size tiny --tokens 32 --precision fp16 --repetitions 1 --contenders fp16 readme --output"
     process = start(script, "gpu_report", *options.split(), output, NCCL_DEBUG="INFO", STANDIN_DEVICES="2")
     printed = output_of(process, seconds=300)
     assert process.returncode == 0, printed
-    assert "All parts ran, and all gradients passed their check." in printed
+    assert "No part failed, and all checks passed." in printed
     assert "The parent has a context: False" in printed
     report = output.read_text()
     assert "Available kernels: fused Triton kernels" in report
