@@ -51,6 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Libraries choose their folders on import. They would write to HOME or the checkout, or leave files in /tmp.
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
         os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
+    os.environ["TORCH_FR_DUMP_TEMP_FILE"] = str(Path(os.environ["TMPDIR"], "trace"))  # of an error of NCCL
     tempfile.tempdir = None  # it has cached the previous TMPDIR
     if library.IS_ACTIVE:  # a log for each worker
         os.environ["STANDIN_LOG"] = str(config._tmp_path_factory.mktemp("standins") / "findings")
@@ -184,6 +185,12 @@ def _transports_in_turn(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
     """
     if request.node.get_closest_marker("on_ranks") and "_both_transports" not in request.fixturenames:
         monkeypatch.setenv(ranks.SHARED_MEMORY, str(1 - request.node.callspec.indices["n"] % 2))
+
+
+@pytest.fixture
+def _reused_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """See `reuses_ranks` in gpu/devices.py."""
+    monkeypatch.setenv(ranks.REUSE_RANKS, "1")
 
 
 @pytest.hookimpl(tryfirst=True)

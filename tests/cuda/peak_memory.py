@@ -1,7 +1,7 @@
 """Measures the peak GPU memory of training steps, as reported by torch's caching allocator.
 
 Results are multiples of the size of the unsharded float32 gradient. The emulated GPUs skip computing the values of
-large tensors here, so realistic models cost little time and no host memory.
+large tensors here, so realistic models cost little time and no host memory. A real GPU computes and sends them.
 """
 
 import warnings
@@ -51,7 +51,7 @@ def measure_peaks(
     setup = {"build": build, "wrapper": wrapper, "pipeline": pipeline, "build_optimizer": build_optimizer}
     environment = WITHOUT_LARGE_VALUES | (environment or {})
     by_rank = run_on_gpus(
-        n, _measure_on_rank, nodes=nodes, environment=environment, steps=steps, options=options, **setup
+        n, _measure_on_rank, nodes=nodes, environment=environment, new=True, steps=steps, options=options, **setup
     )
     return [max(peaks) for peaks in zip(*by_rank, strict=True)]
 

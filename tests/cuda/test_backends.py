@@ -8,7 +8,7 @@ import ptcollect as pc
 from ptcollect.foundation.torch_internals.groups import get_device_backend
 from tests.cuda.process_groups import EAGER, LAZY_NCCL, LEGACY_NCCL, NCCL2, connect, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import TOLERANCES, measure_error, train_new_model, train_on_cpu
 
 BOTH = "cpu:gloo,cuda:nccl"
@@ -71,7 +71,7 @@ def check_setup(rank, n, setup):
     assert_mean_in_place()
     for reducer in (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce()):
         assert_mean(reducer)
-    if setup == "non-blocking":
+    if HAS_COUNTERS and setup == "non-blocking":
         assert read_counters()["nccl communicators, non-blocking"] == read_counters()["nccl communicators"]
     pair = dist.new_group([1, 2])
     if rank > 0:
@@ -80,9 +80,10 @@ def check_setup(rank, n, setup):
     if setup.startswith("detail") and torch.__version__ < "2.7":  # torch does not shut down its own wrapped backend
         get_device_backend(dist.group.WORLD, "cuda").wrapped_pg._shutdown()
     dist.destroy_process_group()
-    counters = read_counters()
-    assert counters["nccl communicators alive"] == 0
-    assert (counters["nccl launches"] > 0) == (backend != "gloo")
+    if HAS_COUNTERS:
+        counters = read_counters()
+        assert counters["nccl communicators alive"] == 0
+        assert (counters["nccl launches"] > 0) == (backend != "gloo")
 
 
 @pytest.mark.parametrize("setup", [pytest.param(name, marks=MARKS.get(SETUPS[name][0], ())) for name in SETUPS])

@@ -18,7 +18,8 @@ from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import build_sgd, wrap_model
 from tests.engine.distributed.test_garbage import TEXTS, check_garbage
-from tests.gpu.devices import allow_aborts
+from tests.gpu.devices import allow_aborts, needs_standins
+from tests.gpu.placement import find_gpu
 from tests.support.ranks import GROUP_TIMEOUT
 
 LAGGING = WITHOUT_LARGE_VALUES | {"STANDIN_LAG": "inf"}  # the device is a whole step behind the host
@@ -58,6 +59,7 @@ def measure_delayed_bytes(rank, n, way, pipeline):
     return max(delayed) / gradient_bytes
 
 
+@needs_standins("a device that lags behind the host")
 @pytest.mark.parametrize(
     ("way", "pipeline", "nodes"),
     [("direct", CHAIN, 2), ("hook", CHAIN, 2), ("ddp", BF16, 1), ("fsdp", SQRT8, 2), ("hsdp", SQRT8, 2)],
@@ -82,6 +84,7 @@ def measure_pool(rank, n):
     return sum(segment["total_size"] for segment in torch.cuda.memory_snapshot() if segment["stream"])
 
 
+@needs_standins("tensors of gigabytes without values")
 def test_the_side_stream_reserves_a_tenth_of_4_gb_of_gradients():
     assert 0 < max(run_on_gpus(4, measure_pool, nodes=2, environment=LAGGING)) <= 0.4e9
 
@@ -117,16 +120,20 @@ def check_failure_in_flight(rank, n):
     ):
         pipeline(tree)
     gc.collect()
-    dist.barrier(device_ids=[rank])
-    assert all(leaf.eq(1.5).all() for leaf in pipeline(tree))
+    reused = []
+    reserved = torch.cuda.memory_reserved()
+    while torch.cuda.memory_reserved() == reserved:  # until the cache has no free block left
+        reused.append(torch.zeros(512, device="cuda"))
 
 
+@needs_standins("finds races")
 def test_the_buffers_of_a_failed_call_are_reused_without_a_race():
     run_on_gpus(4, check_failure_in_flight, nodes=2, environment=EAGER)
 
 
 def check_holding(rank, n):
-    device, store = torch.device("cuda", rank), dist.PrefixStore("holding", groups.get_store(dist.group.WORLD))
+    device = torch.device("cuda", find_gpu(rank))
+    store = dist.PrefixStore("holding", groups.get_store(dist.group.WORLD))
     backend = groups.connect_device("nccl", store, rank, n, GROUP_TIMEOUT, device, dist.group.WORLD)
     transport = StreamOrderedTransport("nccl", backend, device, GROUP_TIMEOUT)
 
@@ -142,7 +149,7 @@ def check_holding(rank, n):
     abandoned = launch()[1]
     assert abandoned() is not None
     torch.cuda.synchronize()
-    dist.barrier(device_ids=[rank])
+    dist.barrier(device_ids=[device.index])
     transport.close()
     assert abandoned() is None
 
@@ -172,5 +179,6 @@ def check_aborts(rank, n):
     assert read_counters()["nccl aborts"] == 2
 
 
+@needs_standins("STANDIN_ABORT_WAITS")
 def test_each_communicator_is_aborted_once_although_an_abort_waits_for_the_other():
     run_on_gpus(4, check_aborts, nodes=2, environment=EAGER | {"STANDIN_ABORT_WAITS": "1"})

@@ -13,19 +13,22 @@ import pytest
 from ptcollect.__main__ import main
 from tests.cuda.cpp_warnings import show_cpp_warnings
 from tests.cuda.process_groups import run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
+from tests.gpu.devices import needs_standins
+
+pytest.importorskip("typer")
 
 # Without lag, an event is complete as soon as its work is.
 ENVIRONMENT = {"PTCOLLECT_KERNELS": "0", "STANDIN_LAG": "0", "STANDIN_MAX_BYTES": "1000000", "COLUMNS": "200"}
 
 
 def run_command(rank, n, words):
-    """Return what the command prints, and the number of NCCL communicators that it has created."""
+    """Return what the command prints, and the number of NCCL communicators that it has created, if that is known."""
     show_cpp_warnings()
     sys.argv = ["ptcollect", *map(str, words)]
     with contextlib.redirect_stdout(io.StringIO()) as printed, pytest.raises(SystemExit, match="0"):
         main()
-    return printed.getvalue(), read_counters()["nccl communicators"]
+    return printed.getvalue(), read_counters()["nccl communicators"] if HAS_COUNTERS else None
 
 
 def launch(n, *words):
@@ -56,7 +59,8 @@ def test_bench_measures_every_link_and_plan_reads_the_result(n, tmp_path):
     path = tmp_path / "measured.json"
     sizes = "--sizes", "64KiB", "--codec-size", "64KiB", "--repeats", "1"
     _, communicators = launch(n, "bench", *sizes, "--pipelines", "dense,int8", "--codecs", "int8", "--json", path)
-    assert communicators == 2  # the default group's and the private one; none for a pair
+    if HAS_COUNTERS:
+        assert communicators == 2  # the default group's and the private one; none for a pair
     measured = json.loads(path.read_text())
     assert (measured["device"], measured["backend"]) == ("cuda", "nccl")
     assert [[rate is not None for rate in row] for row in measured["bandwidth"]] == [
@@ -85,6 +89,7 @@ def bench_two_nodes(rank, n, min_rate):
     return printed, [4 * sum(map(math.prod, call.args[1].values())) for call in measure.call_args_list]
 
 
+@needs_standins("large messages without values")
 @pytest.mark.parametrize(("min_rate", "largest"), [(0, 128 << 20), (math.inf, 25 << 20)], ids=["fast", "slow"])
 def test_bench_on_two_nodes_measures_up_to_the_gpu_bucket_size_unless_the_link_is_slow(min_rate, largest):
     printed, sizes = run_on_gpus(4, bench_two_nodes, backend=None, environment=ENVIRONMENT, min_rate=min_rate)[0]
@@ -101,6 +106,7 @@ def run_as_task(rank, n, words):
     return printed + errors.getvalue()
 
 
+@needs_standins("STANDIN_DEVICES")
 @pytest.mark.parametrize("command", ["doctor", "bench"])
 @pytest.mark.parametrize("gpus", [1, 2], ids=["shared", "own"])
 def test_tasks_that_see_few_gpus_use_them_if_they_differ_and_otherwise_say_so(command, gpus, tmp_path):

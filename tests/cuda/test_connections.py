@@ -15,7 +15,7 @@ from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
 from ptcollect.foundation.torch_internals.groups import get_store, set_group_timeout
 from tests.cuda.cpp_warnings import show_cpp_warnings
 from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, LAZY_NCCL, NCCL2, connect, run_on_gpus
-from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, count_overlapping_launches, list_contexts, read_counters
 from tests.cuda.training import (
     build_model,
     build_sgd,
@@ -26,6 +26,7 @@ from tests.cuda.training import (
     train_on_cpu,
     wrap_model,
 )
+from tests.gpu.devices import needs_standins
 
 
 def check_contexts(rank, n):
@@ -47,6 +48,7 @@ def check_contexts(rank, n):
     assert list_contexts() == [rank]
 
 
+@needs_standins("several GPUs")
 def test_a_rank_that_never_sets_its_device_creates_no_context_on_gpu_0():
     run_on_gpus(2, check_contexts, backend=None, environment=EAGER)
 
@@ -67,6 +69,7 @@ def count_communicators(rank, n, wrapper, pipeline, eager=False, **options):
     return count
 
 
+@needs_standins("counters")
 @pytest.mark.parametrize(
     ("wrapper", "pipeline", "nodes", "options", "users", "private"),
     [
@@ -94,6 +97,7 @@ def check_overlap(rank, n):
     assert overlapping[-1] >= 3
 
 
+@needs_standins("counters")
 def test_backward_does_not_wait_for_earlier_buckets():
     run_on_gpus(2, check_overlap)
 
@@ -117,6 +121,7 @@ def check_commits(rank, n):
     assert set(unawaited[2:]) == {0}
 
 
+@needs_standins("counters")
 def test_the_event_awaited_at_shutdown_is_recorded_after_all_nccl_launches_of_a_call():
     run_on_gpus(2, check_commits, environment=EAGER)
 
@@ -138,7 +143,8 @@ def check_normal_end(rank, n):
     assert pc.ring_reduce()(torch.full((5,), float(rank), device="cuda")).tolist() == [1.0] * 5
     draining._LINGER_SECONDS = 3600.0  # a busy machine cannot make a rank give up, and a sleep counts as a hang
     dist.destroy_process_group()
-    assert read_counters()["nccl communicators alive"] == 0
+    if HAS_COUNTERS:
+        assert read_counters()["nccl communicators alive"] == 0
 
 
 @pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", NCCL2, LAZY_NCCL])
@@ -149,12 +155,14 @@ def test_destroying_the_group_on_all_ranks_neither_stalls_nor_warns(backend):
 def check_lone_end(rank, n):
     show_cpp_warnings()
     store = get_store(dist.group.WORLD)
-    users = read_counters()["nccl communicators alive"]  # nccl2 has connected the default group
+    if HAS_COUNTERS:
+        users = read_counters()["nccl communicators alive"]  # nccl2 has connected the default group
     mean = pc.ring_reduce()(torch.full((5,), float(rank), device="cuda"))
     if rank:
         store.wait(["ended"])
     engine._end_all()  # as at the exit of the process
-    assert read_counters()["nccl communicators alive"] == users
+    if HAS_COUNTERS:
+        assert read_counters()["nccl communicators alive"] == users
     store.set("ended", "")
     assert mean.tolist() == [0.5] * 5
 

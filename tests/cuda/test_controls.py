@@ -17,7 +17,9 @@ from tests.cuda.process_groups import run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import list_contexts, read_counters
 from tests.cuda.training import wrap_model
+from tests.gpu.devices import needs_standins
 
+pytestmark = needs_standins("they are what is tested")
 NEVER_FINISHES = {"STANDIN_LAG": "inf"}
 """Keeps device work pending. On a slow machine it could otherwise finish, and thereby order two racing accesses."""
 

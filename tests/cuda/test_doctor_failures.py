@@ -17,7 +17,9 @@ from ptcollect.foundation.torch_internals import groups
 from ptcollect.kernels import gpu, self_check
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.training import wrap_model
-from tests.gpu.devices import allow_aborts
+from tests.gpu.devices import allow_aborts, needs_standins
+
+pytest.importorskip("typer")
 
 GRAPH_ERROR = "XML Import Channel : dev 1 not found."
 INSIDE, BETWEEN = [[0, 1], [2, 3]], [[0, 2], [1, 3]]
@@ -96,7 +98,13 @@ def run_with_failure(rank, n, case):
         return run_doctor()
 
 
-@pytest.mark.parametrize("case", FAILURES)
+# Over sockets, torch's watchdog can end a rank before it has reported a failure of NCCL.
+WITHOUT_SOCKETS = needs_standins("NCCL without sockets")
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=() if case == "wrong mean" else WITHOUT_SOCKETS) for case in FAILURES]
+)
 def test_doctor_fails_with_the_cause_and_the_fix(case):
     environment = {} if case == "wrong mean" else EAGER
     results = run_on_gpus(4, run_with_failure, backend=None, nodes=2, environment=environment, case=case)

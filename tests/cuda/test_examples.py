@@ -13,12 +13,14 @@ import torch
 import torch.nn.functional as F
 
 from benchmarks.harness.tiny_model import write_model, write_text
-from tests.cuda.process_groups import EAGER, keep_driver_unstarted, run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.process_groups import EAGER, FRAMEWORK_NODES, keep_driver_unstarted, run_on_gpus
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.examples.test_training_loops import REFERENCES, read_losses
 from tests.support.scripts import EXAMPLES, script
 
 with keep_driver_unstarted():
+    pytest.importorskip("accelerate")
+    pytest.importorskip("transformers", "5")
     from transformers import AutoTokenizer, GPT2LMHeadModel, Trainer  # noqa: F401  (once for all ranks)
 
 TINY = "text.txt --model model --length 8 --batch-size 2 --lr 1e-2 --steps 6 --fp16"
@@ -26,7 +28,9 @@ TINY = "text.txt --model model --length 8 --batch-size 2 --lr 1e-2 --steps 6 --f
 
 def run_training_loop(rank, n, name):
     output = script(rank, n, EXAMPLES / name, [])
-    assert read_counters()["nccl launches"]
+    if HAS_COUNTERS:
+        assert read_counters()["nccl launches"]
+    assert torch.cuda.max_memory_allocated()
     _, expected = REFERENCES[name](n)  # on a rank, because a backward pass in pytest's process would break forks
     return read_losses(output), expected
 
@@ -51,7 +55,8 @@ def finetune(rank, n, folder, sync):
     with spy as update_scale, contextlib.redirect_stderr(io.StringIO()):
         output = script(rank, n, EXAMPLES / "finetune.py", [*TINY.split(), "--sync", sync, "--output", sync])
     assert update_scale.call_count == 6
-    assert read_counters()["nccl launches"]
+    if HAS_COUNTERS:
+        assert read_counters()["nccl launches"]
     return output
 
 
@@ -68,7 +73,9 @@ def test_finetune_with_fp16_and_int8_reaches_the_loss_of_plain_ddp(tmp_path):
     run_on_gpus(1, write_inputs, backend=None, folder=tmp_path)
     losses = {}
     for sync in ("ddp", "int8"):
-        output, _ = run_on_gpus(2, finetune, backend=None, environment=EAGER, folder=tmp_path, sync=sync)
+        output, _ = run_on_gpus(
+            2, finetune, backend=None, nodes=FRAMEWORK_NODES, environment=EAGER, folder=tmp_path, sync=sync
+        )
         losses[sync] = float(re.search(rf"Saved to {sync}: loss ([\d.]+)", output)[1])
         assert ("sent" in output) == (sync == "int8")
     assert losses["int8"] == pytest.approx(losses["ddp"], abs=0.01)

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from ptcollect.foundation.torch_internals import flight_recorder
 from tests.cuda.process_groups import EAGER, RECORDING, run_on_gpus
 from tests.cuda.training import assert_replicas_equal, attach_to_new_model, gather_weights, train
+from tests.gpu.devices import needs_standins
 
 LAGGING = RECORDING | {"STANDIN_LAG": "inf"}  # a collective stays pending until the host waits for it
 
@@ -39,6 +40,7 @@ def check_numbers(rank, n):
         time.sleep(0.05)
 
 
+@needs_standins("a device that lags behind the host")
 def test_sequence_numbers_skip_point_to_point_ops_and_no_collective_stays_pending():
     run_on_gpus(2, check_numbers, environment=LAGGING)
 
@@ -51,6 +53,7 @@ def check_overtaken(rank, n):
     torch.cuda.synchronize()
 
 
+@needs_standins("a device that lags behind the host")
 def test_a_gpu_collective_stays_pending_when_a_later_cpu_collective_finishes():
     run_on_gpus(1, check_overtaken, backend="cpu:gloo,cuda:nccl", environment=LAGGING)
 

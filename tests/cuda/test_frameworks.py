@@ -9,10 +9,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.cuda.process_groups import EAGER, keep_driver_unstarted, run_on_gpus
+from tests.cuda.process_groups import EAGER, FRAMEWORK_NODES, keep_driver_unstarted, run_on_gpus
 from tests.cuda.training import assert_replicas_equal, build_model, build_sgd, compute_loss, gather_weights, make_batch
 
 with keep_driver_unstarted():
+    pytest.importorskip("accelerate")
+    pytest.importorskip("lightning")
+    pytest.importorskip("transformers", "5")
     import lightning
     from accelerate import Accelerator
     from transformers import Trainer, TrainingArguments
@@ -88,7 +91,8 @@ def train_with_lightning(pipeline, folder, *, resumes):
     callbacks += [lightning_integration.SyncCallback(pipeline)] if pipeline else []
     trainer = lightning.Trainer(
         accelerator="cuda",
-        devices=2,
+        devices=2 // FRAMEWORK_NODES,
+        num_nodes=FRAMEWORK_NODES,
         strategy="ddp",
         precision="16-mixed",
         max_epochs=2,
@@ -124,4 +128,6 @@ def check_framework(rank, n, train, folder):
 @pytest.mark.parametrize("train", [train_with_trainer, train_with_accelerate, train_with_lightning])
 def test_the_framework_trains_near_plain_ddp_and_resumes_bitwise(train, tmp_path):
     environment = EAGER | {"TORCHELASTIC_RUN_ID": "0"}  # or Lightning would start ranks itself
-    run_on_gpus(2, check_framework, backend=None, environment=environment, train=train, folder=tmp_path)
+    run_on_gpus(
+        2, check_framework, backend=None, nodes=FRAMEWORK_NODES, environment=environment, train=train, folder=tmp_path
+    )

@@ -1,4 +1,7 @@
-"""Tests the CUDA graphs of the stand-in GPUs: replays repeat the device's work, and invalid captures fail."""
+"""Tests the CUDA graphs of the stand-in GPUs: replays repeat the device's work, and invalid captures fail.
+
+On a real GPU, the same tests check that the stand-ins have learned these rules correctly.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +15,8 @@ from ptcollect import codecs
 from tests.cuda.graphs import capture_graph
 from tests.cuda.process_groups import run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
+from tests.gpu.devices import needs_standins
 from tests.support.hops import KEY
 
 
@@ -34,7 +38,8 @@ def check_replays(rank, n):
         assert result.tolist() == [expected] * 4
     assert calls == [True]
     assert not torch.cuda.is_current_stream_capturing()
-    assert read_counters()["graph launches"] == 2
+    if HAS_COUNTERS:
+        assert read_counters()["graph launches"] == 2
 
 
 def test_a_replay_repeats_operators_and_collectives_on_new_values_but_no_python():
@@ -46,6 +51,8 @@ def check_triton(rank, n):
     codec.encode(x, KEY)  # checks the kernel
 
     def encode():
+        if not HAS_COUNTERS:
+            return codec.encode(x, KEY)
         operators = read_counters()["operators"]  # torch 2.6 runs some when a capture begins
         packet = codec.encode(x, KEY)
         assert read_counters()["operators"] == operators  # so Triton has done all the work
@@ -105,7 +112,8 @@ def check_mode(rank, n, mode, is_own_thread, is_refused):
             event.synchronize()
         else:
             pool.submit(event.synchronize).result()
-    assert [each.text for each in found] == ["cudaEventSynchronize during a capture"] * is_refused
+    if HAS_COUNTERS:
+        assert [each.text for each in found] == ["cudaEventSynchronize during a capture"] * is_refused
 
 
 @pytest.mark.parametrize(
@@ -139,6 +147,7 @@ def check_events_and_uploads(rank, n):
     ]
 
 
+@needs_standins("findings")
 def test_events_cannot_cross_the_boundary_of_a_capture_and_changed_uploads_are_reported():
     run_on_gpus(1, check_events_and_uploads, backend=None)
 
@@ -156,5 +165,6 @@ def check_closing(rank, n):
         closing.result()
 
 
+@needs_standins("counters")
 def test_closing_a_communicator_waits_until_its_graphs_are_destroyed():
     run_on_gpus(2, check_closing)

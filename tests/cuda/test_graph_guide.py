@@ -5,8 +5,10 @@ import os
 import pytest
 
 from tests.cuda.process_groups import EAGER, run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
+from tests.gpu.placement import find_gpu
 from tests.support.pages import DOCS, read_blocks
+from tests.support.ranks import BUSY
 from tests.support.scripts import EXAMPLES, output_of, script, start
 
 (WHOLE_STEP,) = (block.text for block in read_blocks(DOCS / "gpu.md", "py"))
@@ -15,7 +17,13 @@ PROGRAMS = {
     "backward": (EXAMPLES / "cuda_graph_scaler.py").read_text(encoding="utf-8"),
     "accumulation": (EXAMPLES / "cuda_graph_accumulation.py").read_text(encoding="utf-8"),
 }
-TWO_NODES = "import os; os.environ.update(GROUP_RANK=str(int(os.environ['RANK']) // 2), LOCAL_WORLD_SIZE='2')\n"
+TWO_NODES = """
+import os
+from tests.gpu.placement import share_gpus_if_few
+
+os.environ.update(GROUP_RANK=str(int(os.environ["RANK"]) // 2), LOCAL_WORLD_SIZE="2")
+share_gpus_if_few()
+"""
 HEAD = "for step in range(32):\n"
 ENDINGS = {
     "exception": ("raise OSError('the loader has failed')", "OSError: the loader has failed"),
@@ -24,8 +32,10 @@ ENDINGS = {
 
 
 def run_program(rank, n, path):
-    os.environ["LOCAL_RANK"] = str(rank)  # the nodes of a test share one machine
+    os.environ["LOCAL_RANK"] = str(find_gpu(rank))  # the nodes of a test share one machine
     output = script(rank, n, path, [])
+    if not HAS_COUNTERS:
+        return output, None
     assert read_counters()["nccl communicators alive"] == 0
     return output, read_counters()["graph launches"]
 
@@ -42,8 +52,9 @@ def test_guide_programs_train(name, tmp_path):
     outputs, replays = run_on_two_nodes(PROGRAMS[name], tmp_path / "train.py")
     assert outputs == expected
     assert all(float(output.split()[1]) < 0.05 for output in outputs)  # from about 0.4
-    assert max(eager_replays) == 0
-    assert min(replays) >= 20
+    if HAS_COUNTERS:
+        assert max(eager_replays) == 0
+        assert min(replays) >= 20
 
 
 @pytest.mark.parametrize(("name", "ending"), [*((name, "exception") for name in PROGRAMS), ("step", "interrupt")])
@@ -54,7 +65,7 @@ def test_torchrun_ends_when_one_rank_fails_between_replays(name, ending, tmp_pat
     path.write_text(TWO_NODES + PROGRAMS[name].replace(HEAD, HEAD + failure))
     command = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=4", path]
     torchrun = start(*command, GLOO_SOCKET_IFNAME="lo", PYTHONWARNINGS="", **EAGER)
-    output = output_of(torchrun, 300)
+    output = output_of(torchrun, BUSY)
     assert torchrun.returncode == 1
     assert message in output
     assert "stand-in" not in output

@@ -12,10 +12,12 @@ import torch
 import ptcollect as pc
 from tests.cuda.graph_programs import DILOCO, REPLAYS, Program, draw_program, train
 from tests.cuda.process_groups import EAGER, run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import assert_replicas_equal
+from tests.gpu.devices import reuses_ranks
 from tests.support.releases import needs_fsdp2
 
+pytestmark = reuses_ranks
 PAST_FAULTS = {
     "accumulation": Program("plain", "step", micro_batches=4),
     "optimizer outside": Program("plain", "backward", has_scaler=True),
@@ -46,7 +48,8 @@ def check_program(rank, n, program):
     weights = train(program, uses_graphs=True)
     assert torch.equal(weights, expected)
     assert_replicas_equal(weights)
-    assert read_counters()["graph launches"] >= REPLAYS
+    if HAS_COUNTERS:
+        assert read_counters()["graph launches"] >= REPLAYS
 
 
 def list_random_cases():
@@ -59,7 +62,9 @@ def list_random_cases():
 
 @pytest.mark.parametrize("program", list_random_cases())
 def test_a_random_program_equals_its_eager_loop(program):
-    run_on_gpus(2 * program.nodes, check_program, nodes=program.nodes, environment=EAGER, program=program)
+    # A refused capture can leave torch's allocator and generator in the state of a capture.
+    options = {"nodes": program.nodes, "environment": EAGER, "new": program.is_refused}
+    run_on_gpus(2 * program.nodes, check_program, program=program, **options)
 
 
 @pytest.mark.parametrize("name", PAST_FAULTS)

@@ -18,7 +18,7 @@ from ptcollect.transforms import bucketize as bucket_plan
 from tests.cuda.graphs import WARMUP_STEPS, capture_graph, train_with_graph
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import (
     assert_replicas_equal,
     attach_to_new_model,
@@ -29,6 +29,7 @@ from tests.cuda.training import (
     gather_weights,
     make_batch,
 )
+from tests.gpu.devices import reuses_ranks
 from tests.gpu.test_average import use_kernels
 from tests.support.hops import KEY
 
@@ -41,9 +42,11 @@ def check_training(rank, n, wrapper, pipeline, captured, is_weighted):
     expected = train_with_graph(wrapper, pipeline, "nothing", **options)
     weights = train_with_graph(wrapper, pipeline, captured, **options)
     assert torch.equal(weights, expected)
-    assert read_counters()["graph launches"] >= 3
+    if HAS_COUNTERS:
+        assert read_counters()["graph launches"] >= 3
 
 
+@reuses_ranks
 @pytest.mark.parametrize(
     ("wrapper", "pipeline", "captured", "is_weighted"),
     [
@@ -163,6 +166,10 @@ def build_step(program, pipeline, x):
 
 
 def count_work(function):
+    """Call `function`, and return by how much it has raised the counters, or None without counters."""
+    if not HAS_COUNTERS:
+        function()
+        return None
     before = read_counters()
     function()
     return read_counters() - before
@@ -193,6 +200,8 @@ def check_whole_step(rank, program, pipeline):
     weights, _ = train(graph.replay)
     assert torch.equal(weights, expected)
     assert_replicas_equal(weights)
+    if not HAS_COUNTERS:
+        return None
     # The capture uploads the same tables as an eager step, with one copy each, but from pinned memory.
     assert captured["pinned bytes to device"] == eager["pageable bytes to device"]
     for name in ("launches", "copies", "nccl launches"):
@@ -209,9 +218,11 @@ def check_whole_steps(rank, n, programs, pipeline):
     with torch.cuda.stream(torch.cuda.Stream()):
         uploads = [check_whole_step(rank, program, text) for program in programs.split()]
     is_flattened = pipeline == "readme" and n > 2  # between nodes, `shard` encodes one tensor, which needs no table
-    assert any(uploads) or is_flattened
+    if HAS_COUNTERS:
+        assert any(uploads) or is_flattened
 
 
+@reuses_ranks
 @pytest.mark.parametrize("programs", ["call hook", "plain ddp"])
 @pytest.mark.parametrize("pipeline", ["sqrt8", "sqrt4", "readme"])
 @pytest.mark.parametrize("nodes", [1, 2])

@@ -12,6 +12,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy
 import ptcollect as pc
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
+from tests.cuda.standins.counters import HAS_COUNTERS
 from tests.cuda.training import (
     STEPS,
     TOLERANCES,
@@ -27,7 +28,9 @@ from tests.cuda.training import (
     train_on_cpu,
     wrap_model,
 )
+from tests.gpu.devices import needs_standins, reuses_ranks
 
+pytestmark = reuses_ranks
 DILOCO = "recipes.diloco(2)"
 
 
@@ -84,6 +87,7 @@ def check_local_steps(rank, n, pipeline, rounds):
     finish_training(model, handle)
 
 
+@needs_standins("counts host waits")
 @pytest.mark.parametrize(
     ("pipeline", "rounds"),
     [("recipes.diloco(8)", [7, 15]), ("recipes.streaming_diloco(8, fragments=2, delay=0)", [3, 7, 11, 15])],
@@ -102,7 +106,8 @@ def check_edits(rank, n):
             with torch.enable_grad():
                 compute_loss(model, x).backward()
             optimizer.step()
-        assert bool(waits) == (step % 4 == 3)
+        if HAS_COUNTERS:
+            assert bool(waits) == (step % 4 == 3)
     train(model, optimizer, range(8, 10))
     optimizer.param_groups[0]["lr"] = 0.0
     torch.nn.init.zeros_(weight)
@@ -176,7 +181,8 @@ def check_deterministic_mode(rank, n):
 
 
 def test_deterministic_algorithms_are_available_and_change_nothing():
-    run_on_gpus(2, check_deterministic_mode, environment=EAGER)
+    environment = EAGER | {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"}  # older releases of torch demand it in this mode
+    run_on_gpus(2, check_deterministic_mode, environment=environment, new=True)
 
 
 def check_default_device(rank, n, wrapper, pipelines):
@@ -292,4 +298,4 @@ def check_sanitizer(rank, n, wrapper):
 
 @pytest.mark.parametrize("wrapper", ["ddp", "plain", "fsdp"])
 def test_torchs_stream_sanitizer_finds_nothing(wrapper):
-    run_on_gpus(2, check_sanitizer, environment=EAGER, wrapper=wrapper)
+    run_on_gpus(2, check_sanitizer, environment=EAGER, new=True, wrapper=wrapper)

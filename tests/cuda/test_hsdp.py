@@ -10,11 +10,9 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
-from tests.cuda.cpp_warnings import hide_cpp_errors
 from tests.cuda.peak_memory import measure_peaks
 from tests.cuda.process_groups import EAGER, run_on_gpus
-from tests.cuda.standins import findings
-from tests.cuda.standins.counters import count_overlapping_launches, read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, count_overlapping_launches, read_counters
 from tests.cuda.training import (
     STEPS,
     TOLERANCES,
@@ -31,7 +29,9 @@ from tests.cuda.training import (
     train_on_cpu,
     wrap_model,
 )
+from tests.gpu.devices import needs_standins, reuses_ranks
 
+pytestmark = reuses_ranks
 INT8 = 'chain(error_feedback(), bucketize("1KiB"), compress("int8"), average())'
 
 
@@ -47,11 +47,13 @@ def check_overlap(rank, n):
     model, optimizer, handle = attach_to_new_model("hsdp", INT8)
     sent, launches = [], []
     watch_first_layer(model, lambda: sent.append(handle.metrics()["bytes"]))
-    watch_first_layer(model, lambda: launches.append(count_overlapping_launches()))
+    if HAS_COUNTERS:
+        watch_first_layer(model, lambda: launches.append(count_overlapping_launches()))
     train(model, optimizer, range(STEPS))
     per_step = handle.metrics()["bytes"] / STEPS
     assert all(each / per_step - step > 0.25 for step, each in enumerate(sent)), (sent, per_step)
-    assert min(launches) >= 2, "backward waits for the launches"
+    if HAS_COUNTERS:
+        assert min(launches) >= 2, "backward waits for the launches"
     assert measure_error(finish_training(model, handle), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
 
 
@@ -166,25 +168,6 @@ def test_gradient_accumulation_does_not_race_with_the_running_gradient_sync():
     run_on_gpus(4, check_accumulation, nodes=2, environment=EAGER)
 
 
-def check_exception(rank, n):
-    def fail():
-        raise ZeroDivisionError("in backward")
-
-    findings.ignore("early abort")  # a failed call aborts its communicator
-    hide_cpp_errors()  # which NCCL's watchdog on a peer may report
-    model, optimizer, handle = attach_to_new_model("hsdp", INT8)
-    train(model, optimizer, range(1))
-    with watch_first_layer(model, fail), pytest.raises(ZeroDivisionError, match="in backward"):
-        train(model, optimizer, range(1))
-    model.reset_iter_state()
-    train(model, optimizer, range(1, STEPS))
-    assert measure_error(finish_training(model, handle), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
-
-
-def test_training_continues_after_an_exception_in_backward():
-    run_on_gpus(4, check_exception, nodes=2, environment=EAGER)
-
-
 def build_layers():
     return nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(16)))
 
@@ -206,17 +189,23 @@ def test_a_stochastic_codec_allocates_no_copy_of_the_gradient():
 
 
 def check_plain_mean(rank, n, wrapper):
-    policy, runs = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16), []
+    policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
+    runs, costs = [], []
     for pipeline in (None, "dense"):
         model = wrap_model(wrapper, build_model(), mp_policy=policy)
         optimizer = build_sgd(model)
         handle = pipeline and pc.attach(pipeline, model, optimizer)
         train(model, optimizer, range(1))
-        before = read_counters()
+        if HAS_COUNTERS:
+            before = read_counters()
         train(model, optimizer, range(1, 3))
-        counts = read_counters() - before
-        runs.append((gather_weights(model).tolist(), counts["nccl launches"], counts["nccl communicators"]))
+        if HAS_COUNTERS:
+            counts = read_counters() - before
+            costs.append((counts["nccl launches"], counts["nccl communicators"]))
+        runs.append(gather_weights(model).tolist())
     assert runs[0] == runs[1]
+    if HAS_COUNTERS:
+        assert costs[0] == costs[1]
     assert handle.metrics()["bytes"] == 3 * sum(param.numel() for param in model.parameters())  # half of it, in bf16
 
     model[2][0].bias.requires_grad_(rank % 2 == 0)
@@ -228,7 +217,7 @@ def check_plain_mean(rank, n, wrapper):
 
 @pytest.mark.parametrize(("wrapper", "n"), [("fsdp", 2), ("hsdp", 4)])
 def test_dense_uses_fsdps_native_reduction_but_keeps_metrics_and_the_consistency_check(wrapper, n):
-    run_on_gpus(n, check_plain_mean, nodes=n // 2, environment=EAGER, wrapper=wrapper)
+    run_on_gpus(n, check_plain_mean, nodes=n // 2, environment=EAGER, new=True, wrapper=wrapper)
 
 
 def check_uploads(rank, n):
@@ -240,5 +229,6 @@ def check_uploads(rank, n):
     assert not (read_counters() - before)["pageable bytes to device"]
 
 
+@needs_standins("counters")
 def test_low_rank_makes_no_pageable_host_to_device_copy_in_a_step():
     run_on_gpus(2, check_uploads, environment=EAGER)

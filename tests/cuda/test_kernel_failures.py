@@ -26,6 +26,7 @@ from tests.cuda.training import (
     train,
     train_on_cpu,
 )
+from tests.gpu.devices import needs_standins
 from tests.support.hops import KEY, draw_values
 
 STALE = OSError(errno.ESTALE, "Stale file handle")
@@ -106,6 +107,7 @@ def encode_on_an_unknown_gpu(rank, n):
     assert torch.equal(decoded.cpu(), codec.decode(codec.encode(x, KEY), 1000, torch.float32))
 
 
+@needs_standins("STANDIN_CAPABILITY")
 def test_a_gpu_that_triton_does_not_know_gets_the_eager_code():
     release = tuple(map(int, triton.__version__.split(".")[:2]))
     capability = "103" if release < (3, 4) else "107" if release < (3, 8) else "129"  # no GPU has 12.9 yet
@@ -148,5 +150,6 @@ def count_pageable_bytes(rank, n):
     assert sizes["6.2.41134"] == 0
 
 
+@needs_standins("counters")
 def test_on_rocm_a_backward_pass_uploads_no_pageable_memory():
     run_on_gpus(4, count_pageable_bytes, nodes=2)

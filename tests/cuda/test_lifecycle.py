@@ -13,7 +13,7 @@ import ptcollect as pc
 from tests.adapters.replicas import build_diloco
 from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, connect, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import (
     STEPS,
     TOLERANCES,
@@ -27,7 +27,7 @@ from tests.cuda.training import (
     train_diloco_on_cpu,
     train_on_cpu,
 )
-from tests.gpu.devices import allow_aborts
+from tests.gpu.devices import allow_aborts, needs_standins
 from tests.support.platforms import KILLED
 
 
@@ -50,6 +50,7 @@ def check_two_gpus(rank, n, name):
     dist.destroy_process_group()
 
 
+@needs_standins("several GPUs")
 @pytest.mark.parametrize("name", ["dense", "int8", "diloco"])
 def test_a_model_can_span_two_gpus_of_a_rank(name):
     run_on_gpus(2, check_two_gpus, backend=None, environment=EAGER, name=name)
@@ -62,7 +63,8 @@ def check_two_groups(rank, n, folder):
         train(model, optimizer, range(STEPS))
         assert measure_error(finish_training(model, None), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
         dist.destroy_process_group()
-        assert read_counters()["nccl communicators alive"] == 0
+        if HAS_COUNTERS:
+            assert read_counters()["nccl communicators alive"] == 0
 
 
 def test_a_process_can_destroy_its_group_and_create_another(tmp_path):
@@ -82,7 +84,7 @@ def check_killed_peer(rank, n):
 
 
 def test_a_killed_peer_raises_in_the_next_step():
-    run_on_gpus(2, check_killed_peer, backend=None, environment=EAGER, ends={1: KILLED})
+    run_on_gpus(2, check_killed_peer, backend=None, environment=EAGER, ends={1: KILLED}, may_abort=[0])
 
 
 def exit_normally():
@@ -109,8 +111,9 @@ def check_peer_out_of_memory(rank, n):
     model, optimizer, _ = attach_to_new_model("ddp", "dense")
     train(model, optimizer, range(2))
     if rank:
+        _, total_bytes = torch.cuda.mem_get_info()
         with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory"):
-            torch.empty(100 << 30, dtype=torch.uint8, device="cuda")
+            torch.empty(2 * total_bytes, dtype=torch.uint8, device="cuda")
         exit_normally()
     allow_aborts()
     with pytest.raises(pc.PeerLostError, match="rank 1"):
@@ -118,4 +121,4 @@ def check_peer_out_of_memory(rank, n):
 
 
 def test_a_peer_that_runs_out_of_memory_and_exits_raises_in_the_next_step():
-    run_on_gpus(2, check_peer_out_of_memory, backend=None, environment=EAGER, ends={1: 0})
+    run_on_gpus(2, check_peer_out_of_memory, backend=None, environment=EAGER, ends={1: 0}, may_abort=[0])

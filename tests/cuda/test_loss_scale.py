@@ -11,7 +11,7 @@ import ptcollect as pc
 from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import (
     assert_replicas_equal,
     build_model,
@@ -22,8 +22,17 @@ from tests.cuda.training import (
     measure_error,
     wrap_model,
 )
+from tests.gpu.devices import needs_standins, reuses_ranks
 
 LAYERS, FEATURES = 8, 128
+
+
+def count_launches():
+    """Return this process's launches and copies so far, or 0 without counters."""
+    if not HAS_COUNTERS:
+        return 0
+    counters = read_counters()
+    return counters["launches"] + counters["copies"]
 
 
 def measure_step(wrapper, name, loss_scale, earlier_runs):
@@ -38,13 +47,14 @@ def measure_step(wrapper, name, loss_scale, earlier_runs):
     for _ in range(2):
         model.zero_grad()
         torch.cuda.reset_peak_memory_stats()
-        before = read_counters()
+        before = count_launches()
         model(x).sum().backward()
         torch.cuda.synchronize()
-    peak, used = torch.cuda.max_memory_allocated() - allocated, read_counters() - before
+    peak = torch.cuda.max_memory_allocated() - allocated
+    launches = count_launches() - before
     assert not handle.metrics().get("skipped")
     earlier_runs.append((model, handle, x))  # or their memory could be freed during a later measurement
-    return peak / gradient_bytes, used["launches"] + used["copies"]
+    return peak / gradient_bytes, launches
 
 
 def measure_extra_costs(rank, n, wrapper, names):
@@ -101,6 +111,7 @@ def count_host_waits(rank, n, wrapper):
     return {name: count - stock for name, count in counts.items()}
 
 
+@needs_standins("counts host waits")
 @pytest.mark.parametrize("wrapper", ["ddp", "plain"])
 def test_the_host_waits_for_the_scale_only_if_the_pipeline_needs_it(wrapper):
     expected = {"dense": 0, "bf16": 0, "sqrt8": 0, "fp16": 1, "int8": 2}  # error feedback also reads its NaN flag
@@ -135,6 +146,7 @@ def check_training(rank, n, wrapper, tolerances):
             assert torch.equal(weights, train_with_scaler(rank, wrapper, name, is_scaled=False)[0]), name
 
 
+@reuses_ranks
 @pytest.mark.parametrize(
     ("wrapper", "tolerances", "environment"),
     [

@@ -20,8 +20,9 @@ from tests.cuda.peak_memory import (
 )
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import build_sgd, wrap_model
+from tests.gpu.devices import needs_standins
 
 KEY = pc.codecs.Key(0, "w", 0, 0)
 
@@ -31,6 +32,7 @@ def test_error_feedback_under_fsdp_adds_two_residuals_and_no_unsharded_gradients
     assert int8 - stock <= 2.15
 
 
+@needs_standins("tensors of gigabytes without values")
 def test_error_feedback_under_multi_node_ddp_adds_two_residual_shards_to_peak_memory():
     def measure(name):
         return max(measure_peaks(build_many_layers, "ddp", name, n=4, nodes=2))
@@ -38,6 +40,7 @@ def test_error_feedback_under_multi_node_ddp_adds_two_residual_shards_to_peak_me
     assert measure("int8") - measure(None) <= 2 * 0.5 + 0.3  # the rest is the buckets in flight
 
 
+@needs_standins("tensors of gigabytes without values")
 def test_error_feedback_under_ddp_on_one_node_adds_one_residual_and_the_encoded_results():
     stock, int8 = (max(measure_peaks(build_many_layers, "ddp", name)) for name in (None, "int8"))
     assert int8 - stock <= 1 + 0.25 + 0.1
@@ -55,6 +58,7 @@ def build_adamw(model):
     return torch.optim.AdamW(model.parameters(), fused=True)
 
 
+@needs_standins("tensors of gigabytes without values")
 def test_the_first_bucket_of_ddp_is_freed_when_ddp_rebuilds_its_buckets():
     stock, dense = (
         measure_peaks(build_embedding_and_layers, "ddp", name, steps=2, build_optimizer=build_adamw)[1]
@@ -144,16 +148,19 @@ def measure_encoding(codec, rows):
     codec, width = fit_codec(codec, (1 << 24) // rows) if rows else (codec, 1 << 24)
     bucket = torch.zeros(max(rows, 1) * width, device="cuda")
     torch.cuda.reset_peak_memory_stats()
-    allocated, counters = torch.cuda.memory_allocated(), read_counters()
+    allocated = torch.cuda.memory_allocated()
+    counters = read_counters() if HAS_COUNTERS else None
     codec.encode(bucket, KEY)
-    return (torch.cuda.max_memory_allocated() - allocated) / bucket.nbytes, (read_counters() - counters)["launches"]
+    launches = (read_counters() - counters)["launches"] if HAS_COUNTERS else None
+    return (torch.cuda.max_memory_allocated() - allocated) / bucket.nbytes, launches
 
 
 def check_temporaries(rank, n):
     for codec in (pc.codecs.topk(), pc.codecs.topk(1 / 64, chunk=4096)):
         temporaries, launches = zip(*(measure_encoding(codec, rows) for rows in (0, 4, 64, 1024)), strict=True)
         assert max(temporaries) <= 1.5, (codec, temporaries)
-        assert max(launches[2:]) <= launches[1], (codec, launches)
+        if HAS_COUNTERS:
+            assert max(launches[2:]) <= launches[1], (codec, launches)
 
 
 def test_topk_scratch_memory_is_about_one_bucket_and_launches_do_not_grow_with_world_size():

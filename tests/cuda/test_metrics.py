@@ -14,7 +14,9 @@ from ptcollect.stages.comm.nonfinite import NonFinite
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, read_counters
 from tests.cuda.training import WIDTH, attach_to_new_model, build_model, compute_loss, make_batch, train
+from tests.gpu.devices import needs_standins, reuses_ranks
 
+pytestmark = reuses_ranks
 LAGGING = EAGER | {"STANDIN_LAG": "1000"}
 
 
@@ -55,6 +57,7 @@ def check_waits(rank, n, adapter):
     assert pc.metrics(totals=True)["seconds_exposed"] > seconds
 
 
+@needs_standins("counters")
 @pytest.mark.parametrize("adapter", ["loop", "hook", "plain", "fsdp"])
 def test_events_enclose_the_waits_of_the_compute_stream_without_a_host_wait(adapter):
     run_on_gpus(2, check_waits, environment=LAGGING, adapter=adapter)
@@ -98,6 +101,7 @@ def check_lagging_log(rank, n):
     assert log.read(4)["ptcollect/seconds_exposed_per_step"] == (handle.metrics()["seconds_exposed"] - before) / 2
 
 
+@needs_standins("a device that lags behind the host")
 def test_a_log_omits_the_wait_of_a_step_that_the_device_has_not_finished():
     run_on_gpus(2, check_lagging_log, environment=LAGGING)
 
@@ -109,6 +113,7 @@ def check_unfinished_step(rank, n):
     assert pc.metrics(totals=True)["seconds_exposed"] > 0
 
 
+@needs_standins("a device that lags behind the host")
 def test_the_time_is_absent_until_the_device_has_finished_a_step():
     run_on_gpus(2, check_unfinished_step, environment=LAGGING)
 

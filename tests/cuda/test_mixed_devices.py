@@ -7,6 +7,7 @@ import torch
 
 import ptcollect as pc
 from tests.cuda.process_groups import EAGER, run_on_gpus
+from tests.gpu.placement import find_gpu
 
 MEAN = pc.chain(pc.bucketize(), pc.average())
 MEANS = {"class": 2, "keypoint": 5, "mask": 100}
@@ -22,6 +23,7 @@ def read_values(tree):
 
 
 def check_placeholders(rank, n, message):
+    message = message.format(gpu=find_gpu(1))
     for call in (MEAN, pc.all_gather, partial(MEAN, differentiable=True)):
         with pytest.raises(pc.TreeMismatchError, match=f"{message}.*device=device"):
             call(make_losses(rank, torch.tensor(0.0)))
@@ -37,8 +39,8 @@ def check_placeholders(rank, n, message):
 @pytest.mark.parametrize(
     ("backend", "message"),
     [
-        ("nccl", "'keypoint': rank 0 has it on cpu, rank 1 on cuda:1"),
-        ("gloo", "'class' and 'keypoint': rank 0 has them on cuda:0 and cpu, rank 1 on cuda:1 and cuda:1"),
+        ("nccl", "'keypoint': rank 0 has it on cpu, rank 1 on cuda:{gpu}"),
+        ("gloo", "'class' and 'keypoint': rank 0 has them on cuda:0 and cpu, rank 1 on cuda:{gpu} and cuda:{gpu}"),
     ],
     ids=["nccl", "gloo"],
 )

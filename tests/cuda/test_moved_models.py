@@ -20,6 +20,7 @@ from tests.cuda.training import (
     train_on_cpu,
     wrap_model,
 )
+from tests.gpu.devices import reuses_ranks
 from tests.support.releases import needs_fsdp2
 
 MOVES = 3
@@ -95,6 +96,7 @@ def check_training(rank, n, wrapper):
     assert measure_error(weights, train_on_cpu(n, MOVES)) < TOLERANCES["sqrt8"]
 
 
+@reuses_ranks
 @pytest.mark.parametrize("wrapper", ["plain", pytest.param("fsdp", marks=needs_fsdp2), "hsdp"])
 def test_a_moved_model_stays_synchronized(wrapper):
     run_on_gpus(4 if wrapper == "hsdp" else 2, check_training, wrapper=wrapper, environment=EAGER)

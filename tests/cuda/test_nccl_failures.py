@@ -16,7 +16,8 @@ from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.test_doctor_failures import BETWEEN, GRAPH_ERROR, fail_communicators
 from tests.cuda.training import attach_to_new_model, train
-from tests.gpu.devices import allow_aborts
+from tests.gpu.devices import allow_aborts, needs_standins
+from tests.gpu.placement import find_gpu
 
 CACHED_BYTES = 32 << 20
 OUT_OF_MEMORY = "Cuda failure 2 'out of memory'"
@@ -50,6 +51,7 @@ def check_cache(rank, n):
     assert sum(connects) == 3  # the communicator, the ring's neighbors, and the opposite directions
 
 
+@needs_standins("counters")
 def test_the_cache_is_emptied_exactly_when_nccl_connects():
     run_on_gpus(3, check_cache, environment=EAGER)
 
@@ -96,7 +98,7 @@ def check_legacy_errors(rank, n):
         assert fix in str(caught.value)
         assert "may have exited" not in str(caught.value)
         assert caught.value.__cause__ is error
-        dist.barrier(device_ids=[rank])
+        dist.barrier(device_ids=[find_gpu(rank)])
 
     error = build_legacy_error("system", "socketProgress: Connection closed by remote peer")
     with fail_in("wait", error), pytest.raises(pc.PeerLostError, match="Last error: socketProgress") as caught:
@@ -119,6 +121,7 @@ def check_nccl_error(rank, n, variable, cause, fix):
     assert "may have exited" not in str(caught.value)
 
 
+@needs_standins("STANDIN_FAIL_INIT and STANDIN_FAIL_LAUNCH")
 @pytest.mark.parametrize(
     ("variable", "cause", "fix"),
     [
@@ -138,5 +141,6 @@ def check_graph_file(rank, n):
     assert "may have exited" not in str(caught.value)
 
 
+@needs_standins("STANDIN_FAIL_INIT")
 def test_attach_names_the_graph_file_that_refuses_a_communicator_and_blames_no_peer():
     run_on_gpus(4, check_graph_file, nodes=2, environment=EAGER)

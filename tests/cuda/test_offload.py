@@ -16,8 +16,9 @@ from ptcollect.foundation.leaves import pinned
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.transforms.parameters.streaming_diloco import StreamingDiLoCo
 from tests.cuda.process_groups import run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.cuda.training import build_mesh
+from tests.gpu.devices import needs_standins
 
 MEAN = pc.all_gather_avg()
 
@@ -110,6 +111,7 @@ def check_copies(rank, n):
         assert count_copies(pc.chain(stage, MEAN), params) == {"pinned bytes to host": 2, "pinned bytes to device": 2}
 
 
+@needs_standins("counters")
 def test_a_round_moves_the_model_once_each_way_through_pinned_memory():
     run_on_gpus(2, check_copies)
 
@@ -121,9 +123,11 @@ def check_shards(rank, n):
     state = pc.sync_params(pipeline, params, None, **options)
     for param in params.values():
         local(param).add_(rank + 1)
-    before = read_counters()
+    if HAS_COUNTERS:
+        before = read_counters()
     pc.sync_params(pipeline, params, state, **options)
-    assert (read_counters() - before)["pinned bytes to host"] == local(params["b"]).nbytes
+    if HAS_COUNTERS:
+        assert (read_counters() - before)["pinned bytes to host"] == local(params["b"]).nbytes
     assert [local(param).unique().tolist() for param in params.values()] == [[rank + 1], [rank % 2 + 2]]
 
 
@@ -173,5 +177,6 @@ def check_pinned_memory(rank, n):
     assert 0 < (read_counters() - before)["pinned bytes"] <= 8 * pinned.BUFFER_BYTES
 
 
+@needs_standins("counters")
 def test_pinned_memory_does_not_grow_with_the_model_or_the_rounds():
     run_on_gpus(2, check_pinned_memory)

@@ -12,7 +12,10 @@ from tests.cuda.standins import findings
 from tests.cuda.standins.counters import list_contexts
 from tests.cuda.test_commands import ENVIRONMENT, run_command
 from tests.cuda.training import STEPS, TOLERANCES, measure_error, train_new_model, train_on_cpu
+from tests.gpu.devices import needs_standins
 from tests.support import ranks
+
+pytestmark = needs_standins("several GPUs")
 
 
 def run_on_nodes(function, gpus_by_node, **arguments):

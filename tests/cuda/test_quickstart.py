@@ -10,18 +10,20 @@ import torch.distributed as dist
 
 from ptcollect.kernels import gpu
 from tests.cuda.process_groups import EAGER, run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.docs import test_front_pages as readme
 from tests.docs.edits import replace_call
 from tests.docs.test_quickstart import ATTACH, EDITED, OUTPUT, TRAIN
+from tests.gpu.placement import find_gpu
 from tests.support.scripts import script
 
 
 def run_quickstart(rank: int, n: int, path: Path) -> str:
     with mock.patch.object(dist, "init_process_group", wraps=dist.init_process_group) as init:
         output = script(rank, n, path, [])
-    init.assert_called_once_with("nccl", device_id=torch.device("cuda", rank))
-    assert read_counters()["nccl launches"] >= 100  # the number of steps
+    init.assert_called_once_with("nccl", device_id=torch.device("cuda", find_gpu(rank)))
+    if HAS_COUNTERS:
+        assert read_counters()["nccl launches"] >= 100  # the number of steps
     return output
 
 

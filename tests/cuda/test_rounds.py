@@ -6,7 +6,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.cuda.process_groups import run_on_gpus
-from tests.cuda.standins.counters import read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
 from tests.elastic.cluster import MEAN, Cluster, list_events
 from tests.elastic.conftest import cluster  # noqa: F401  (a fixture)
 
@@ -33,7 +33,8 @@ def check_members(rank, n, address, offload):
         assert anchor.device.type == ("cpu" if offload else "cuda")
         first.rounds.close()
         second.rounds.close()
-    assert read_counters()["nccl communicators"] == 0
+    if HAS_COUNTERS:
+        assert read_counters()["nccl communicators"] == 0
 
 
 @pytest.mark.parametrize("offload", [False, True])

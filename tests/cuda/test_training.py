@@ -5,11 +5,12 @@ import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
 
 import ptcollect as pc
+from ptcollect.kernels import self_check
 from tests.adapters.replicas import build_diloco
 from tests.adapters.test_ddp_callers import wrap
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
-from tests.cuda.standins.counters import count_overlapping_launches, read_counters
+from tests.cuda.standins.counters import HAS_COUNTERS, count_overlapping_launches, read_counters
 from tests.cuda.training import (
     STEPS,
     TOLERANCES,
@@ -27,6 +28,9 @@ from tests.cuda.training import (
     train_over_gloo,
     wrap_model,
 )
+from tests.gpu.devices import needs_standins, reuses_ranks
+
+pytestmark = reuses_ranks
 
 
 def check_short_names(rank, n, adapter):
@@ -48,7 +52,9 @@ def test_preset_pipelines_match_the_float64_reference(adapter, n, nodes):
 
 def check_triton(rank, n, adapter, name):
     assert measure_error(train_new_model(adapter, name), train_on_cpu(n, STEPS)) < TOLERANCES[name]
-    assert read_counters()["modules"], "no Triton kernel was loaded"
+    assert any(self_check.verdicts.values()), "no Triton kernel has passed its check"
+    if HAS_COUNTERS:
+        assert read_counters()["modules"], "no Triton kernel was loaded"
 
 
 @pytest.mark.parametrize(
@@ -121,6 +127,7 @@ def check_host_waits(rank, n, adapter):
         finish_training(model, handle)
 
 
+@needs_standins("counts host waits")
 @pytest.mark.parametrize("adapter", ["ddp", "hook", "plain", "fsdp"])
 def test_stateful_pipelines_cause_one_host_sync_per_step_and_stateless_ones_none(adapter):
     run_on_gpus(2, check_host_waits, environment=EAGER, adapter=adapter)
@@ -140,6 +147,7 @@ def check_overlap(rank, n):
     assert launches[-1] >= 2, "the buckets of the later layers did not overlap with the first layer's backward"
 
 
+@needs_standins("counters")
 def test_buckets_are_sent_while_backward_continues():
     run_on_gpus(2, check_overlap, environment=EAGER)
 
@@ -165,9 +173,11 @@ def check_overlap_under_a_wrapper(rank, n):
     def watch_gradient(layer, x, y):
         y.register_hook(lambda _: launches.append(count_overlapping_launches()))
 
-    model.module[0].register_forward_hook(watch_gradient)
+    if HAS_COUNTERS:
+        model.module[0].register_forward_hook(watch_gradient)
     train(model, build_sgd(model), range(STEPS))
-    assert launches[-1] >= 1, "backward waited for the buckets of the later layers"
+    if HAS_COUNTERS:
+        assert launches[-1] >= 1, "backward waited for the buckets of the later layers"
     assert measure_error(finish_training(model, None), train_on_cpu(n, STEPS)) < TOLERANCES["bf16"]
 
 

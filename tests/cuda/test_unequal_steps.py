@@ -16,6 +16,7 @@ from tests.cuda.training import (
     measure_error,
     wrap_model,
 )
+from tests.gpu.devices import reuses_ranks
 from tests.support.gates import hasten_notices
 
 EAGER = {"PTCOLLECT_KERNELS": "0"}
@@ -106,6 +107,7 @@ def check_discards(rank, n, wrapper):
     assert torch.equal(*runs)
 
 
+@reuses_ranks
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
 def test_discarded_gradients_do_not_affect_the_final_weights(wrapper):
     run_on_gpus(2, check_discards, environment=EAGER, wrapper=wrapper)

@@ -52,9 +52,13 @@ def wrap_model(wrapper, model, **options):
     return model
 
 
-@functools.cache
 def build_mesh(wrapper):
-    n = dist.get_world_size()
+    return _build_mesh_once(wrapper, dist.group.WORLD)
+
+
+@functools.cache
+def _build_mesh_once(wrapper, world):
+    n = world.size()
     shape, names = {"fsdp": ((n,), ("shard",)), "hsdp": ((n // 2, 2), ("replicate", "shard"))}[wrapper]
     return init_device_mesh("cuda", shape, mesh_dim_names=names)
 
@@ -156,6 +160,10 @@ def train_over_gloo(pipeline, steps):
     return finish_training(model, handle)
 
 
-@functools.cache
 def build_gloo_group():
+    return _build_gloo_group_once(dist.group.WORLD)
+
+
+@functools.cache
+def _build_gloo_group_once(world):
     return dist.new_group(backend="gloo")

@@ -9,8 +9,9 @@ import torch
 from tests.gpu.devices import IS_REAL_GPU
 
 
-def pytest_collection_finish():
-    if not IS_REAL_GPU:
+def pytest_sessionstart(session):
+    is_worker = hasattr(session.config, "workerinput")  # xdist's main process has checked
+    if is_worker or not IS_REAL_GPU:
         return
     # In another process, because the ranks are forks of this one. A kernel also shows a build that lacks this GPU.
     command = [sys.executable, "-c", "import torch; torch.ones(1, device='cuda').item()"]
@@ -19,6 +20,6 @@ def pytest_collection_finish():
         errors = [line for line in result.stderr.splitlines() if "Error: " in line]
         cause = errors[-1] if errors else f"exit code {result.returncode}"
         pytest.exit(
-            f"torch {torch.__version__} cannot use a GPU ({cause}). With the Python that you train with, run: "
-            "python -m benchmarks gpu_report --tests"
+            f"torch {torch.__version__} cannot use a GPU ({cause}). Name the Python that you train with: "
+            "make test-gpu PYTHON=/path/to/python"
         )

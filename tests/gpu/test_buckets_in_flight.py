@@ -10,10 +10,10 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.engine.distributed.transfers import Transfer
 from ptcollect.stages.comm import chunk as pieces
-from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
+from tests.gpu.devices import DEVICE, ON_STANDINS, needs_streams, reuses_ranks, run_on_device
 from tests.gpu.test_average import use_kernels
 
-pytestmark = pytest.mark.skipif(DEVICE == "cpu", reason="needs a stream-ordered backend")
+pytestmark = [needs_streams, reuses_ranks]
 
 
 class Net(nn.Module):

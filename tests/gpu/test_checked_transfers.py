@@ -37,4 +37,4 @@ def check_shapes(rank, n):
 
 @pytest.mark.parametrize("check", [check_order, check_shapes])
 def test_a_mismatch_raises_on_all_ranks(check):
-    run_on_device(2, check)
+    run_on_device(2, check, may_abort=[0, 1])

@@ -12,9 +12,10 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 import ptcollect as pc
 from ptcollect.foundation.leaves.dtensors import local
 from tests.adapters.replicas import MEAN, build_model, make_batch
-from tests.gpu.devices import COUNTS_WAITS, DEVICE, record_host_waits, run_on_device
+from tests.gpu.devices import COUNTS_WAITS, DEVICE, record_host_waits, reuses_ranks, run_on_device
 from tests.gpu.test_average import use_kernels
 
+pytestmark = reuses_ranks
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg())
 BF16 = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
 
@@ -193,4 +194,4 @@ def check_different_heads(rank, n):
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="on CPUs the ranks compare at each unit")
 def test_ranks_that_reduce_different_parameters_raise_at_the_end_of_the_step():
-    run_on_device(2, check_different_heads)
+    run_on_device(2, check_different_heads, new=True)

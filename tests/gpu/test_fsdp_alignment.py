@@ -5,13 +5,13 @@ import torch
 
 import ptcollect as pc
 from ptcollect.reducers.between_shards import AllGather, ReduceScatter
-from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
+from tests.gpu.devices import DEVICE, ON_STANDINS, needs_streams, run_on_device
 from tests.gpu.test_average import use_kernels
 from tests.gpu.test_buckets_in_flight import record_requests
 from tests.support.codec_table import round_trip
 from tests.support.hops import draw_values
 
-pytestmark = pytest.mark.skipif(DEVICE == "cpu", reason="needs a stream-ordered backend")
+pytestmark = needs_streams
 WIDTHS = {"sqrt8": 5 * 256, "sqrt4": 35 * 32, "int4": 17 * 64, "fp8": 3 * 256}  # odd numbers of scales
 
 

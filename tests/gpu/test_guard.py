@@ -16,7 +16,7 @@ from tests.adapters.replicas import (
     build_sgd,
     make_batch,
 )
-from tests.gpu.devices import DEVICE, needs_counters, record_host_waits, run_on_device
+from tests.gpu.devices import COUNTS_WAITS, DEVICE, needs_streams, record_host_waits, run_on_device
 
 
 def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
@@ -67,10 +67,10 @@ def check_host_waits(rank, n):
         handle.remove()
     with record_host_waits() as waits:
         torch.zeros(1, device=DEVICE).item()
-    assert len(waits) == 1
+    assert len(waits) == COUNTS_WAITS
 
 
-@needs_counters
+@needs_streams
 def test_ordinary_steps_and_accumulation_add_no_host_wait():
     run_on_device(2, check_host_waits)
 

@@ -1,17 +1,28 @@
-"""Tests the pipeline invariants (laws) on a device. Emulated GPUs run a subset of the cases, and real GPUs run all."""
+"""Tests the pipeline invariants (laws) on a device. Only a real GPU runs every row of the table."""
 
 import optree
 import pytest
 import torch
 
 import ptcollect as pc
-from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, ON_STANDINS, enter_new_stream, run_on_device
+from tests.gpu.devices import (
+    DEVICE,
+    EMULATED,
+    IS_REAL_GPU,
+    LIKE_REAL_GPU,
+    enter_new_stream,
+    reuses_ranks,
+    run_on_device,
+)
 from tests.support import oracle
 from tests.support.codec_table import CODECS
 from tests.support.hops import KEY, draw_values
 from tests.support.tables import PIPELINES, STATEFUL, make
 
+pytestmark = reuses_ranks
 TREES = ("mixed", "strided", "complex")
+PARTS = 8
+"""The number of tests that share the table, so that each ends in time although it compiles many kernels."""
 
 
 def move(tree):
@@ -22,9 +33,9 @@ def is_summed_natively(row):
     return "all_reduce" in row.id or ("average" in row.id and not row.pipeline.stateful)
 
 
-def check_table(rank, n):
+def check_table(rank, n, start, step):
     cases = [(row, tree) for row in PIPELINES + STATEFUL for tree in TREES if row.ranks <= n and not row.mesh]
-    for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 10, 4: 59}[n] if EMULATED or ON_STANDINS else 1]):
+    for i, (row, tree) in enumerate(cases[start::step]):
         on_cpu = [make(tree, each) for each in range(n)]
         trees = [move(each) for each in on_cpu]
         arguments = trees[rank], row.begin(trees)[rank]
@@ -44,7 +55,14 @@ def check_table(rank, n):
 @pytest.mark.emulation
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_pipelines_on_a_device_match_the_simulator_and_the_reference(n):
-    run_on_device(n, check_table)
+    run_on_device(n, check_table, start=0, step={1: 29, 2: 10, 4: 59}[n])
+
+
+@pytest.mark.skipif(not LIKE_REAL_GPU, reason="takes too long without a real GPU")
+@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize(("n", "tree"), [(1, "complex"), (2, "mixed"), (4, "strided")])
+def test_every_pipeline_on_a_real_gpu_matches_the_simulator_and_the_reference(n, tree, part):
+    run_on_device(n, check_table, start=part * len(TREES) + TREES.index(tree), step=PARTS * len(TREES))
 
 
 def check_codecs(rank, n):

@@ -70,19 +70,19 @@ def check_pieces(rank, n):
         mock.patch.object(Transfer, "post", post_late),
     ):
         net(list(own.values())).backward()
+        result = pipeline(own)
+        for path, param in net.named_parameters():
+            assert torch.equal(param.grad.cpu(), expected[path]), path
+            assert torch.equal(result[path].cpu(), expected[path]), path
         allow_aborts()
-        posts_until_failure += range(20 * (rank == 1 and DEVICE != "cpu"))
+        posts_until_failure += range(20 * (rank == 1))
         if DEVICE != "cpu":
             with pytest.raises(MemoryError if rank == 1 else pc.PeerLostError, match="out of memory"):
                 pipeline(own)
-        result = pipeline(own)
-    for path, param in net.named_parameters():
-        assert torch.equal(param.grad.cpu(), expected[path]), path
-        assert torch.equal(result[path].cpu(), expected[path]), path
 
 
-def test_pieces_random_delays_and_a_failing_rank_change_no_bit():
-    run_on_device(4, check_pieces)
+def test_pieces_and_random_delays_change_no_bit_and_a_failure_between_pieces_reaches_all_ranks():
+    run_on_device(4, check_pieces, may_abort=[0, 2, 3])
 
 
 @pc.reducer

@@ -13,8 +13,9 @@ from ptcollect.measure.codecs import measure_codecs
 from ptcollect.measure.pipelines import measure_pipelines
 from tests.adapters import replicas
 from tests.adapters import test_setups as setups
-from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, enter_new_stream, run_on_device
+from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, enter_new_stream, reuses_ranks, run_on_device
 
+pytestmark = reuses_ranks
 # The emulation cannot pickle its storages. The last row uses find_unused_parameters.
 SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations, setups.experts)
 EMULATED_CASES = [(row, [sync]) for row, sync in zip(SELECTION, [*setups.SYNCS] * 2, strict=False)]

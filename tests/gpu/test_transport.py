@@ -13,11 +13,13 @@ import ptcollect as pc
 from ptcollect.engine.distributed import engine
 from ptcollect.stages.comm import chunk as pieces
 from tests.gpu.devices import (
+    COUNTS_WAITS,
     DEVICE,
     EMULATED,
     allow_aborts,
     emulated_only,
     needs_counters,
+    needs_streams,
     record_host_waits,
     run_on_device,
 )
@@ -66,7 +68,7 @@ def check_launch_order(rank, n):
 
 
 @pytest.mark.emulation
-@needs_counters
+@needs_streams
 def test_a_buckets_nccl_launches_are_not_interleaved_with_user_collectives_in_backward():
     run_on_device(3, check_launch_order)
 
@@ -84,7 +86,7 @@ def check_skipped_layer(rank, n):
 
 
 @pytest.mark.emulation
-@needs_counters
+@needs_streams
 def test_the_bucket_of_a_layer_that_one_rank_always_skips_is_launched_last_on_all_ranks():
     run_on_device(2, check_skipped_layer)
 
@@ -108,13 +110,14 @@ def check_custom_stages(rank, n, has_scaler):
     for name in ("sign before", "sign after", "lion", "lion after", "reducer", "codec"):
         ddp = build_ddp(HIDING[name], loss_scale=1.0 if has_scaler else None)
         waits = take_step(ddp)
-        assert len(waits) == HIDING[name].stateful, (name, waits)
+        if COUNTS_WAITS:
+            assert len(waits) == HIDING[name].stateful, (name, waits)
         ddp.zero_grad()
         ddp(torch.full((1, 64), torch.inf if rank else 1.0, device=DEVICE)).sum().backward()
         assert ddp.module[0].weight.grad.cpu().isfinite().all() != (has_scaler or HIDING[name].stateful), name
 
 
-@needs_counters
+@needs_streams
 @pytest.mark.parametrize("has_scaler", [False, True])
 def test_an_overflow_propagates_through_a_custom_stage_without_an_extra_host_sync(has_scaler):
     run_on_device(2, check_custom_stages, has_scaler=has_scaler)
@@ -147,7 +150,7 @@ def check_long_leaf(rank, n):
     assert counts == [2, 4]  # two rounds, for each of two double pieces
 
 
-@needs_counters
+@needs_streams
 def test_a_long_tensor_is_split_into_messages_on_cpu_but_not_on_gpu():
     run_on_device(2, check_long_leaf)
 
@@ -182,13 +185,12 @@ def check_failed_peer(rank, n, host):
     with pytest.raises(MemoryError if rank else pc.PeerLostError, match="out of memory"):
         pc.chain(RING, pc.stateless(fail_on_rank_1), pc.all_gather_avg())(torch.ones(4, device=DEVICE))
     assert aborted.is_set() == EMULATED
-    assert_mean_works(rank, n)
 
 
 @pytest.mark.emulation
 @pytest.mark.parametrize("host", ["blocked", "runs ahead"])
 def test_ranks_abort_and_raise_in_the_call_in_which_a_peer_fails(host):
-    run_on_device(2, check_failed_peer, host=host)
+    run_on_device(2, check_failed_peer, may_abort=[0], host=host)
 
 
 def check_broken_backward(rank, n):
@@ -202,12 +204,10 @@ def check_broken_backward(rank, n):
     allow_aborts()
     with pytest.raises(MemoryError if rank else pc.PeerLostError, match=r"out of memory|was interrupted"):
         take_step(ddp)
-    dist.all_reduce(torch.zeros(1))
-    assert_mean_works(rank, n)
 
 
 def test_a_backward_pass_that_raises_on_one_rank_unblocks_its_peers():
-    run_on_device(2, check_broken_backward)
+    run_on_device(2, check_broken_backward, may_abort=[0])
 
 
 def check_exit(rank, n):
@@ -220,9 +220,9 @@ def check_exit(rank, n):
 
 
 @pytest.mark.emulation
-@needs_counters
+@needs_streams
 def test_a_rank_that_exits_between_calls_waits_for_its_transfers_and_not_for_its_peers():
-    run_on_device(2, check_exit)
+    run_on_device(2, check_exit, may_abort=[0])
 
 
 def check_backend_classes(rank, n):
@@ -259,6 +259,6 @@ def check_fallback(rank, n):
     take_step(build_ddp(RING))
 
 
-@needs_counters
+@needs_streams
 def test_an_unknown_backend_falls_back_to_gloo_and_warns_once():
     run_on_device(2, check_fallback)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 
 import torch
 
-from tests.cuda.standins.library import load_driver
+from tests.cuda.standins.library import IS_ACTIVE, load_driver
+
+HAS_COUNTERS = IS_ACTIVE and os.environ.get("STANDIN_DEVICES") != "1"
+"""Whether tests may use the stand-ins' features. A single stand-in rehearses a real GPU, which has none of them."""
 
 
 def read_counters() -> Counter[str]:
@@ -15,6 +19,8 @@ def read_counters() -> Counter[str]:
     They include "launches", "copies", "host waits", "nccl launches", each NCCL function by its name,
     "nccl communicators", "nccl communicators alive", and "pinned" or "pageable" "bytes to host" and "bytes to device".
     """
+    if not HAS_COUNTERS:
+        raise RuntimeError("a real GPU has no counters; check HAS_COUNTERS, or mark the test with needs_standins")
     lines = load_driver().standin_describe_counters().decode().splitlines()
     return Counter({name: int(value) for value, name in (line.split(" ", 1) for line in lines)})
 
