@@ -9,13 +9,22 @@ import ptcollect as pc
 from benchmarks.harness.hooks import PIPELINES, RIVALS
 from ptcollect.commands.arguments import read_pipeline
 
-CODECS = ("sqrt8", "sqrt4", "int8", "int4", "bf16", "fp16")
+CODECS = ("sqrt8", "sqrt5", "sqrt4", "int8", "int4", "bf16", "fp16")
 """The codecs that have Triton kernels. The report checks the bytes of each, and times those that are named sqrt."""
 SQRT_CODECS = tuple(name for name in CODECS if name.startswith("sqrt"))
 README_CHAIN = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
 
 # The largest relative error that passes. It leaves room, because the error of a ring grows with its size.
-_BOUNDS = {"dense": 1e-5, "fp16": 0.01, "bf16": 0.02, "sqrt8": 0.03, "int8": 0.08, "sqrt4": 0.4, "int4": 0.8}
+_BOUNDS = {
+    "dense": 1e-5,
+    "fp16": 0.01,
+    "bf16": 0.02,
+    "sqrt8": 0.03,
+    "int8": 0.08,
+    "sqrt5": 0.2,
+    "sqrt4": 0.4,
+    "int4": 0.8,
+}
 _NO_BOUND = math.inf  # one step of a low-rank method is not close to the mean
 
 
