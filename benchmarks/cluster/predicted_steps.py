@@ -33,7 +33,8 @@ from ptcollect.commands.gpu_candidates import compare_on_gpus
 
 EIGHT_BITS = ("int8", "sqrt8")
 LINES = ("dense", "bf16", *EIGHT_BITS)
-SIMULATED = (*LINES, "sqrt4")
+NARROW = ("sqrt5", "sqrt4")
+SIMULATED = (*LINES, *NARROW)
 SIMULATIONS = ("seconds", "seconds_with_fast_host", "seconds_with_host")
 """The keys of a row's step times: without a host, on the fast one and on the slow one."""
 
@@ -43,7 +44,7 @@ class Setting(NamedTuple):
     case: Case
     machine: str = "A100"
     lines: tuple[str, ...] = EIGHT_BITS
-    """The pipelines that are compared with `plan`. Every setting also simulates "sqrt4"."""
+    """The pipelines that are compared with `plan`. Every setting also simulates those in `NARROW`."""
     max_ratio: float | None = None
     """The bound on the step time of `EIGHT_BITS` over the stock setting's."""
 
@@ -77,7 +78,7 @@ def predict_setting(setting: Setting) -> dict[str, Any]:
     """Return each pipeline's simulated step time, without a host and on both, and the predictions of `plan`."""
     machine, tokens = MACHINES[setting.machine], TOKENS[setting.case.model]
     seconds, with_fast_host, with_host = {}, {}, {}
-    for line in (ALONE, STOCK_BF16, *setting.lines, "sqrt4"):
+    for line in (ALONE, STOCK_BF16, *setting.lines, *NARROW):
         weights = None if line in (ALONE, STOCK_BF16) else setting.case.weights
         journal = record_with_calls(setting.case._replace(line=line, weights=weights))
         seconds[line] = predict_step(journal, machine, tokens)
@@ -131,15 +132,17 @@ def format_steps(rows: list[dict[str, Any]], key: str = "seconds") -> str:
 
 
 def format_ratios(rows: list[dict[str, Any]]) -> str:
-    """Return the manual's summary: the stock step, and those of sqrt8 and sqrt4 relative to it on both hosts."""
+    """Return the manual's summary: the stock step, and those of the sqrt codecs relative to it on both hosts."""
     lines = []
     for row in rows:
         cells = [f"{1000 * row['seconds'][line]:,.0f}" for line in (ALONE, STOCK_BF16)]
-        for line in ("sqrt8", "sqrt4"):
+        for line in ("sqrt8", *NARROW):
             fast, slow = (row[key][line] / row[key][STOCK_BF16] for key in SIMULATIONS[1:])
             cells.append(format_host_ratios(fast, slow))
         lines.append([row["title"], *cells])
-    return table(["Predicted step", "Compute alone, ms", "Stock bf16, ms", '`"sqrt8"`', '`"sqrt4"`'], lines)
+    return table(
+        ["Predicted step", "Compute alone, ms", "Stock bf16, ms", '`"sqrt8"`', '`"sqrt5"`', '`"sqrt4"`'], lines
+    )
 
 
 def format_plans(rows: list[dict[str, Any]]) -> str:

@@ -23,6 +23,7 @@ MODELS = ("distilgpt2", "t5-small", "ResNet-18")
 WORLD_SIZES = (2, 8, 64, 256)
 PIPELINES = {
     '`"sqrt8"`': "sqrt8",
+    '`"sqrt5"`': "sqrt5",
     '`"sqrt4"`': "sqrt4",
     "a ring in bf16": 'chain(bucketize(), compress("bf16"), ring_reduce())',
 }

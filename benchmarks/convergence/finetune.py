@@ -30,12 +30,12 @@ from benchmarks.harness.hooks import (
 MODEL = "distilbert/distilgpt2"
 DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), average())'
 PIPELINES = {
-    **{name: name for name in ("dense", "bf16", "sqrt8", "sqrt4", "int8", "int4", "low_rank")},
+    **{name: name for name in ("dense", "bf16", "sqrt8", "sqrt5", "sqrt4", "int8", "int4", "low_rank")},
     "ring": "dense",
     "diloco_int4": DILOCO.format(4, "int4"),
 }
 """The text that `attach` gets for each contender that is not one of torch's."""
-COMPARED = (*RIVALS, "dense", "sqrt8", "sqrt4", "int8", "int4", "low_rank", "diloco_int4")
+COMPARED = (*RIVALS, "dense", "sqrt8", "sqrt5", "sqrt4", "int8", "int4", "low_rank", "diloco_int4")
 LENGTH = 64
 HELD_OUT = 16  # sequences
 

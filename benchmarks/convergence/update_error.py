@@ -36,7 +36,7 @@ ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 
 PLAIN = "chain(bucketize(), compress({}), average())"
 FEEDBACK = "chain(error_feedback(), bucketize(), compress({}), average())"
-CODECS = ("bf16", "fp16", "sqrt8", "fp8", "int8", "sqrt4", "int4", 'fp4("e3m0", block=32)', "rotated", "fp4")
+CODECS = ("bf16", "fp16", "sqrt8", "fp8", "int8", "sqrt5", "sqrt4", "int4", 'fp4("e3m0", block=32)', "rotated", "fp4")
 COARSE_CODECS = ("int2", "ternary", "sign", "topk", "randk")
 MAIN = {f"`'{name}'`" if '"' in name else f'`"{name}"`': name for name in CODECS + COARSE_CODECS}
 MUON = {

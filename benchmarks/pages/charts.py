@@ -19,7 +19,7 @@ LINES = {
     "fp16": ("#616161", "s", "--"),
     "stock_bf16": ("#8d6e63", "D", "--"),
     "sqrt8": ("#3f51b5", "s", "-"),
-    "sqrt4": ("#cc3399", "v", "-"),
+    "sqrt5": ("#cc3399", "v", "-"),
     ONE_RANK: ("#2e7d32", "x", ":"),
 }
 """Color, marker and line style by contender."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.harness.hooks import RIVALS
 from benchmarks.sync.link_speed import ONE_RANK
 
-HEADLINE_CONTENDERS = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp", ONE_RANK)
+HEADLINE_CONTENDERS = ("sqrt8", "sqrt5", "stock_bf16", "fp16", "ddp", ONE_RANK)
 """The contenders in the manual's chart."""
 LINK_TITLES = {
     "loopback": "One host",

@@ -34,7 +34,7 @@ from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
 from benchmarks.pages.tables import format_table
 from benchmarks.sync import core_speed, direct_call
-from benchmarks.sync.link_speed import CONTENDERS, LINKS, ONE_RANK
+from benchmarks.sync.link_speed import CONTENDERS, LINKS, ONE_RANK, OTHER_CONTENDERS
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
 CLUSTER_ROWS = (
@@ -63,6 +63,17 @@ def format_link_speed() -> str:
     table = format_table(["Seconds per step", *(LINK_TITLES[link] for link in LINKS)], rows)
     cpu = read_results("link_speed")[LINKS[-1]]["machine"]["cpu"]
     return f"{table}\n\nMedians of {len(columns[-1]['ddp'])} steps on {cpu}."
+
+
+def format_link_speed_models() -> str:
+    """Return the steps of `link_speed --model`, each with its ratio to that of torch's bf16 hook."""
+    results, rows = read_results("link_speed_models"), []
+    for key, run in results.items():
+        model, link = key.split(", ")
+        medians = {hook: median(seconds) for hook, seconds in run["seconds"].items()}
+        cells = [f"{medians[hook]:.2f} ({medians[hook] / medians['stock_bf16']:.2f})" for hook in OTHER_CONTENDERS]
+        rows.append([f"{model}, {LINK_TITLES[link]}", *cells])
+    return format_table(["Seconds per step (ratio)", *map(name_contender, OTHER_CONTENDERS)], rows)
 
 
 def format_direct_call() -> str:
@@ -170,7 +181,7 @@ def format_goodput() -> str:
 def format_headlines() -> str:
     """Return the README's table: the median step times and the loss of the recommended pipeline and its rivals."""
     links, rows = ("500mbit", "200mbit", "loopback"), []
-    for hook in ("sqrt8", "stock_bf16", "powersgd", "ddp", ONE_RANK):
+    for hook in ("sqrt8", "sqrt5", "stock_bf16", "powersgd", "ddp", ONE_RANK):
         seconds = (median(read_results("link_speed")[link]["seconds"][hook]) for link in links)
         loss = "" if hook == ONE_RANK else f"{read_results('finetune')[f'{hook}, loopback']['loss']:.4f}"
         rows.append([name_contender(hook), *(f"{each:.1f} s" for each in seconds), loss])
@@ -189,6 +200,7 @@ def format_sources(sources: tuple[Source, ...]) -> str:
 SUMMARIES = {
     "headlines": format_headlines,
     "link_speed": format_link_speed,
+    "link_speed_models": format_link_speed_models,
     "accumulation": early_micro_batches.format_times,
     "accumulation_costs": early_micro_batches.format_costs,
     "early_steps": lambda: early_steps.format_table(read_results("early_steps")),

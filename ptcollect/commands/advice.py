@@ -3,8 +3,8 @@
 A choice costs its step time, multiplied by a factor for the steps that it needs; docs/planning.md lists the factors.
 
 1. List the choices from simple to complex: the stock setting, one node, the pipelines in ``--pipelines``, "sqrt8",
-   "sqrt4", and local steps, which FSDP2 cannot take. For each layout that shards less than the user's, append the stock
-   setting, one node, "sqrt8" and "sqrt4".
+   "sqrt5", and local steps, which FSDP2 cannot take. For each layout that shards less than the user's, append the stock
+   setting, one node, "sqrt8" and "sqrt5".
 2. Drop the choices that do not fit a GPU.
 3. Among the choices with a factor of 1, take the first that is within 5 % of the fastest.
 4. Go through the others by rising factor. Switch to one if the current choice costs over 5 % more.
@@ -33,11 +33,6 @@ from ptcollect.commands.steps_to_loss import ALLOWANCES, DILOCO, FINE_TUNING, FR
 
 MARGIN = 1.05  # a smaller ratio of step times is within the error of the model
 MIN_BREAK_EVEN = 1.25  # DiLoCo is not mentioned if it would have to converge faster than this
-FOR_MUON = 'chain(error_feedback(), bucketize(), compress("sqrt4"), average())'
-_UNDER_MUON = (
-    f"Under Muon, attach {FOR_MUON!r} instead of sqrt4, with DDP or HSDP. "
-    "That avoids about half of the extra steps, and takes up to 8 more bytes per parameter on a rank."
-)
 _WITHOUT_GATHERS = (
     "The model also fits under DDP, with {} GB per GPU. DDP gathers no weights, so without NVLink it can be several "
     "times as fast as its row says. To compare, run again with --wrapper ddp, and one GPU's step time as --compute."
@@ -90,15 +85,13 @@ def advise(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> Ite
     ddp = next((choice for choice in fitting if choice.shards < stock.shards), None)
     if job.wrapper == "hsdp" and ddp is not None:  # the share of the gathers in --compute is unknown
         yield Remark(ddp, _WITHOUT_GATHERS.format(format_gigabytes(ddp.gpu_bytes)))
-    if sqrt4 := next((choice for choice in advised if choice.row.name == "sqrt4"), None):
-        yield Remark(sqrt4, _UNDER_MUON)
 
 
 def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) -> list[Choice]:
     """Return the stock setting and then the other choices that might win, simpler ones first."""
     on_one_host = not job.on_gpus and not job.spans_nodes  # elsewhere, "dense" is no faster than the stock setting
     exact = ["dense"] if on_one_host else []
-    names = [*exact, *(name for name in named if name != "dense"), "sqrt8", "sqrt4"]
+    names = [*exact, *(name for name in named if name != "dense"), "sqrt8", "sqrt5"]
     local_steps = () if job.wrapper == "fsdp" else (FINE_TUNING, *FROM_SCRATCH)
     choices = _list_for_layout(replace(job, weights=None), job.wrapper, [*names, *local_steps], rows)
     with_weights = {row.name: row for row in rows if row.weights is not None}
@@ -106,7 +99,7 @@ def list_choices(job: PlanJob, rows: Sequence[Candidate], named: Sequence[str]) 
         build_choice(job, with_weights[name], job.wrapper) for name in ("dense", *names) if name in with_weights
     ]
     for layout in job.list_less_sharded():
-        choices += _list_for_layout(layout, job.wrapper, ["sqrt8", "sqrt4"], layout.predict_rows([]))
+        choices += _list_for_layout(layout, job.wrapper, ["sqrt8", "sqrt5"], layout.predict_rows([]))
     return choices
 
 

@@ -11,7 +11,8 @@ from ptcollect.commands.job import ACTIVATION_SHARE, PlanJob
 from ptcollect.commands.steps_to_loss import ALLOWANCES, FINE_TUNING
 from ptcollect.stages.inputs import runs_on_weights
 
-SQRT4_COST = "It may need a few percent more steps."
+SMALL_COSTS = {"sqrt5": "It may need about 1 % more steps.", "sqrt4": "It may need a few percent more steps."}
+_WEIGHTS_ALLOWANCE = 1.05
 _HOOK = """\
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 model.register_comm_hook(None, default_hooks.bf16_compress_hook)"""
@@ -68,7 +69,7 @@ def build_choice(job: PlanJob, row: Candidate, user_wrapper: str) -> Choice:
     allowance = replace(row, weights=None).allowance or max(ALLOWANCES.values())
     if row.weights is not None:
         name += " + weights"
-        allowance *= ALLOWANCES["sqrt4"]
+        allowance *= _WEIGHTS_ALLOWANCE
     cost = " ".join(_describe_cost(row))
     return Choice(name, job.predict_step(row), allowance, cost, code, row, job.predict_gpu_bytes(row), job.shards)
 
@@ -91,15 +92,15 @@ def build_one_node(job: PlanJob, user_wrapper: str) -> Choice:
 def _describe_cost(row: Candidate) -> Iterator[str]:
     if row.allowance is None:
         yield "Its convergence was not measured, and it may need more steps: compare the loss of a short run."
-    elif row.name == "sqrt4":
-        yield SQRT4_COST
+    elif row.name in SMALL_COSTS:
+        yield SMALL_COSTS[row.name]
     elif row.allowance > 1:
         yield f"This may need {row.allowance:.2g} times the steps, judging by small models on up to 8 ranks."
     elif row.name not in (STOCK, "dense"):
         yield "It is assumed to need no extra steps."
     if row.weights is not None:
         yield "Do not compress the weights in preference or RL training."
-        if row.weights.name not in ("sqrt8", "bf16", "fp16"):
+        if row.weights.name not in ("sqrt8", "sqrt5", "bf16", "fp16"):  # sqrt5 sends weights as sqrt8 does
             yield "Prefer --weights sqrt8: with coarser rounding, the saved model can be worse than it evaluates."
 
 

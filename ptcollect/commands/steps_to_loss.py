@@ -35,7 +35,7 @@ DILOCO = "recipes.diloco(20)"
 FROM_SCRATCH = (DILOCO, "recipes.sparse_loco(10)")
 FINE_TUNING = 'chain(diloco(4, outer=sgd()), error_feedback(), bucketize(), compress("int4"), average())'
 LOCAL_ALLOWANCE = 2.0
-ALLOWANCES = {"sqrt4": 1.05, FINE_TUNING: LOCAL_ALLOWANCE, "recipes.sparse_loco(10)": 3.0}
+ALLOWANCES = {"sqrt5": 1.01, "sqrt4": 1.05, FINE_TUNING: LOCAL_ALLOWANCE, "recipes.sparse_loco(10)": 3.0}
 """The steps that the advice allows for, relative to DDP: the worst measured cases, rounded up. In recipes.json, DiLoCo
 reaches DDP's loss after about 1.9 times the steps and SparseLoCo after 2.7, interpolated in their logarithm."""
 

@@ -39,4 +39,4 @@ def test_all_pipelines_end_at_the_dense_loss():
     assert abs(mean(gaps.pop("sqrt4"))) <= 0.003  # its noise alone moves a seed by that much
     assert abs(mean(gaps["sqrt8"])) <= 0.001
     assert all(abs(gap) <= 0.003 for each in gaps.values() for gap in each)
-    assert different_classes.SQRT4_WITH_FEEDBACK in (DOCS / "planning.md").read_text(encoding="utf-8")
+    assert different_classes.SQRT4_WITH_FEEDBACK in (DOCS / "compression.md").read_text(encoding="utf-8")

@@ -18,15 +18,23 @@ from torch.nn.parallel import DistributedDataParallel
 import ptcollect as pc
 from benchmarks.harness.hooks import read_results
 from ptcollect.commands import candidates, gpu_candidates
-from ptcollect.commands.advice import FOR_MUON, choose
-from ptcollect.commands.choices import SQRT4_COST, Choice
+from ptcollect.commands.advice import choose
+from ptcollect.commands.choices import SMALL_COSTS, Choice
 from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
 from tests.support import ranks, scripts
 from tests.support.nodes import launch_as
 
 FINE_TUNING = 'chain(diloco(4, outer=sgd()), error_feedback(), bucketize(), compress("int4"), average())'
-STEPS = {"stock": 1, "sqrt8": 1, "sqrt4": 1.05, "recipes.diloco(20)": 2, FINE_TUNING: 2, "recipes.sparse_loco(10)": 3}
+STEPS = {
+    "stock": 1,
+    "sqrt8": 1,
+    "sqrt5": 1.01,
+    "sqrt4": 1.05,
+    "recipes.diloco(20)": 2,
+    FINE_TUNING: 2,
+    "recipes.sparse_loco(10)": 3,
+}
 UNITS = {"µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
 SETUPS, BATCH_SIZES = 20, 15
 NOTHING_FITS = "None of the compared choices fits."
@@ -218,10 +226,8 @@ def check_advice(job, file):
         steps = STEPS.get(pipeline, 1)
         assert table[name] == seconds, advice
         assert ("handle.finish()" in code) == ("loco" in pipeline), advice
-        if pipeline == "sqrt4":
-            assert FOR_MUON in advice
         if steps > 1:
-            assert (SQRT4_COST if pipeline == "sqrt4" else f"{steps} times the steps") in advice
+            assert SMALL_COSTS.get(pipeline, f"{steps} times the steps") in advice
         if job["backend"] == "gloo":  # the times themselves are compared with measured ones below
             assert steps * seconds <= min(table["plain DDP"], 1.06 * job["world"] * job["compute"]), advice
     if job["backend"] == "nccl":
@@ -272,7 +278,7 @@ def list_examples(wrapper):
     ):
         for node_size in (1, 2):
             job = f"--backend nccl --params 10k --world 4 --ranks-per-node {node_size} --wrapper {wrapper}"
-            read_advice(f"{job} --compute 1us --pipelines sqrt8,sqrt4" + " --weights sqrt8" * (wrapper == "fsdp"))
+            read_advice(f"{job} --compute 1us --pipelines sqrt8,sqrt5" + " --weights sqrt8" * (wrapper == "fsdp"))
     choices = {choice.code: choice for call in spy.call_args_list for choice in call.args[0]}
     return [(choice.name, choice.seconds, code) for code, choice in choices.items()]
 
@@ -428,7 +434,7 @@ def test_the_break_even_point_of_local_steps_is_printed_where_they_lose():
 def test_a_pipeline_that_cannot_win_is_not_planned():
     with mock.patch("ptcollect.commands.job.read_pipeline", wraps=pc.parse) as spy:
         read_advice("--params 10k --world 2 --bandwidth 100kbit --compute 1s --pipelines dense")
-    assert [call.args[0] for call in spy.call_args_list] == ["dense", "sqrt8", "sqrt4", "recipes.diloco(20)"]
+    assert [call.args[0] for call in spy.call_args_list] == ["dense", "sqrt8", "sqrt5", "recipes.diloco(20)"]
 
 
 def test_an_unmeasured_pipeline_wins_only_if_it_is_named_and_three_times_as_fast():

@@ -10,8 +10,8 @@ from torch.distributed.fsdp import fully_shard
 import ptcollect as pc
 from benchmarks import RESULTS_DIR
 from benchmarks.convergence import finetune, further_steps, race
+from benchmarks.convergence.different_classes import SQRT4_WITH_FEEDBACK
 from benchmarks.pages.names import FROM_SCRATCH
-from ptcollect.commands.advice import FOR_MUON
 from ptcollect.commands.plan import DEFAULT
 from ptcollect.commands.steps_to_loss import steps_to_loss
 from tests.commands.test_advice import read_advice, read_choices
@@ -31,7 +31,7 @@ def read_recommended(start, end, page=RANGES):
 
 
 def test_generally_recommended_pipelines_are_plan_defaults_and_need_no_extra_training_steps():
-    for pipeline in read_recommended(MOST_JOBS, SCRATCH) - {pc.parse("sqrt4")}:
+    for pipeline in read_recommended(MOST_JOBS, SCRATCH) - {pc.parse("sqrt5")}:
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
 
@@ -53,13 +53,8 @@ def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
 
 
 def test_the_manual_lists_the_local_steps_that_plan_advises():
-    advised = read_recommended(SCRATCH, END) - {pc.parse("sqrt4")}
+    advised = read_recommended(SCRATCH, END) - {pc.parse("sqrt5")}
     assert read_recommended("| Text to paste |", "### How the advice is chosen", PAGE) == advised
-
-
-def test_the_chain_for_muon_was_benchmarked():
-    assert FOR_MUON in PAGE
-    assert FOR_MUON in further_steps.WITH_FEEDBACK
 
 
 def train_with_muon(rank, wrapper, pipeline):
@@ -85,7 +80,9 @@ def train_with_muon(rank, wrapper, pipeline):
 @needs_torch("2.9", "torch's Muon")
 @on_ranks(4, wrapper=["ddp", "hsdp"])
 def test_error_feedback_brings_muon_closer_to_the_uncompressed_run(rank, n, wrapper):
-    stock, plain, with_feedback = (train_with_muon(rank, wrapper, each) for each in (None, "sqrt4", FOR_MUON))
+    stock, plain, with_feedback = (
+        train_with_muon(rank, wrapper, each) for each in (None, "sqrt4", SQRT4_WITH_FEEDBACK)
+    )
     assert (with_feedback - stock).norm() < 0.7 * (plain - stock).norm()
 
 
@@ -103,7 +100,7 @@ def list_ratios():
             yield pytest.param(8, ratio, row[3], is_tuning, id=f"{ratio:.3g}-{is_tuning}")
 
 
-ONE_NODE = [(2, 8, "sqrt4", False), (2, 10, "torchrun", False), (8, 92, "torchrun", True), (8, 900, "torchrun", False)]
+ONE_NODE = [(2, 6, "sqrt5", False), (2, 10, "torchrun", False), (8, 92, "torchrun", True), (8, 900, "torchrun", False)]
 
 
 @pytest.mark.parametrize(("nodes", "ratio", "text", "is_tuning"), [*list_ratios(), *ONE_NODE])
