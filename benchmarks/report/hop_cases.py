@@ -48,7 +48,7 @@ def draw_values(kind: str, numel: int, seed: int) -> Tensor:
         case "any bits":
             return integers.view(torch.float32).nan_to_num()
         case "nonfinite":
-            x[integers[:3] % numel] = torch.tensor([torch.nan, torch.inf, -torch.inf, 1e5]).roll(seed)[:3]
+            x[integers[:3] % numel] = torch.tensor([torch.nan, torch.inf, -torch.inf, 1e5]).roll(seed)[: min(3, numel)]
             return x
         case "wide":  # reaches each power that the sqrt codecs can choose
             return x * 2.0 ** -(integers % (4 + 5 * (seed % 8)))

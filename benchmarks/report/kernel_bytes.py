@@ -70,7 +70,7 @@ def _list_variants(name: str) -> dict[str, Variant]:
     if name in SQRT_CODECS:
         variants["weights"] = replace(encode, codec=encode.codec._adapt(to_weights=True))
     if encode.codec.fused_format.bits < 16:
-        for block in (100, 8192):
+        for block in (104, 8192):  # the first is padded to a power of two
             variants[f"block {block}"] = replace(full, codec=getattr(codecs, name)(block))
     return variants
 

@@ -3,18 +3,19 @@
 import itertools
 import os
 from dataclasses import dataclass
-from unittest import mock
 
 import torch
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
-from ptcollect.codecs import Codec, Hop, Key, Row
+from benchmarks.report.hop_cases import KEY, KINDS, draw_values
+from benchmarks.report.hop_cases import disable_kernels as kernels_off
+from ptcollect.codecs import Codec, Hop, Row
 
-KEY = Key(0, "w", 0, 0)
+__all__ = ["KEY", "KINDS", "draw_values", "kernels_off"]  # the GPU report defines them, without hypothesis
+
 GUARD = 24576.0  # surrounds every tensor, to catch writes out of bounds
 LARGEST = torch.finfo(torch.float32).max
-KINDS = ("normal", "ties", "subnormal", "huge", "zeros", "sparse", "any bits", "nonfinite", "wide", "outliers", "signs")
 
 
 def seeded(examples):
@@ -27,33 +28,6 @@ def seeded(examples):
 def with_variants(strategy):
     """Draw a codec from `strategy`, or its variant for weights."""
     return st.builds(lambda codec, to_weights: codec._adapt(to_weights=to_weights), strategy, st.booleans())
-
-
-def kernels_off():
-    return mock.patch.dict(os.environ, PTCOLLECT_KERNELS="0")
-
-
-def draw_values(kind, numel, seed):
-    generator = torch.Generator().manual_seed(seed)
-    x = torch.randn(numel, generator=generator)
-    if kind == "normal":
-        return x
-    whole = torch.randint(-(2**31), 2**31, (numel,), generator=generator, dtype=torch.int32)
-    if kind == "ties":  # halfway between the codes of int4, int8, bf16 or fp16
-        levels = (7, 127, 256, 2048)[seed % 4]
-        return (x * levels).round().div(2).clamp(-levels, levels)
-    if kind == "nonfinite":
-        x[whole[:3] % numel] = torch.tensor([torch.nan, torch.inf, -torch.inf, 1e5]).roll(seed)[: min(3, numel)]
-    return {
-        "subnormal": lambda: x * 2.0 ** -(126 + seed % 22),
-        "huge": lambda: torch.where(torch.arange(numel) < numel / 2, (x * LARGEST).clamp(-LARGEST, LARGEST), x * 1e-38),
-        "zeros": lambda: x * 0,
-        "sparse": lambda: x * (whole % 50 == 0),
-        "wide": lambda: x * 2.0 ** -(whole % (4 + 5 * (seed % 8))),  # each power of sqrt8 and sqrt4
-        "outliers": lambda: x * torch.where(whole % 40 == 0, 2.0 ** (4 + 3 * (seed % 8)), 1.0),
-        "signs": lambda: x[:1] * (whole % (2 + seed % 2) - 1),
-        "any bits": lambda: whole.view(torch.float32).nan_to_num(),
-    }.get(kind, lambda: x)()
 
 
 @dataclass(frozen=True)
