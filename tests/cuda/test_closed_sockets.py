@@ -70,6 +70,7 @@ def fail_between_launches(rank, n, reads_device):
     with pytest.raises(MemoryError if rank == n - 1 else pc.PeerLostError, match="planted"):
         pipeline(x)
     torch.cuda.synchronize()  # no kernel still waits for the failed rank
+    time.sleep(1)  # in which torch's watchdog ends this process, if it has seen the closed socket
 
 
 @pytest.mark.parametrize("reads_device", [False, True], ids=["host runs ahead", "host waits"])
