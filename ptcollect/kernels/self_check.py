@@ -33,6 +33,12 @@ _COMPILER_FIX = "install a C compiler, Python.h, and a torch whose Triton suppor
 _CACHE_FIX = "set TRITON_CACHE_DIR to a writable folder on a local disk, and check that the C compiler runs"
 _MEMORY_FIX = "free some memory, for example with a smaller batch"
 _MISMATCH_FIX = "please report this, with the GPU and the release of Triton"
+# The errors after which CUDA refuses all further work of the process (cudaError in driver_types.h).
+_DEVICE_FAULT = re.compile(
+    "illegal memory access|illegal instruction|misaligned address|invalid program counter|hardware stack error"
+    "|not supported on global/shared address space|device-side assert|unspecified launch failure|launch timed out"
+    "|uncorrectable ECC error"
+)
 
 
 @dataclass
@@ -99,6 +105,8 @@ def _try_check(form: Format, check: Check, compare: Callable[[], bool]) -> bool:
     try:
         failure = None if compare() else Failure("its result differs from the eager code", _MISMATCH_FIX, is_final=True)
     except Exception as error:  # compilers and drivers raise many kinds
+        if _DEVICE_FAULT.search(str(error)):
+            raise _build_fault_error(form, check[0]) from error
         failure = _classify_error(error)
     if failure is None:
         failures.pop(check, None)
@@ -113,6 +121,14 @@ def _try_check(form: Format, check: Check, compare: Callable[[], bool]) -> bool:
     if failure.is_final or previous:  # one passing error costs too little for a warning
         _warn_once(form, check[0], failure)
     return False
+
+
+def _build_fault_error(form: Format, device: torch.device) -> RuntimeError:
+    return RuntimeError(
+        f"{device} reported a fault during the check of the Triton kernel for {form.kind.name.lower()}, and this "
+        "process can no longer use it. Restart with PTCOLLECT_KERNELS=0. If the fault stays, an earlier kernel has "
+        f"caused it, which CUDA_LAUNCH_BLOCKING=1 finds; otherwise {_MISMATCH_FIX}"
+    )
 
 
 def _classify_error(error: Exception) -> Failure:

@@ -102,6 +102,24 @@ def test_a_plain_error_of_tritons_compiler_is_final(error):
     assert self_check._classify_error(error).is_final
 
 
+def check_fault(rank, n, text):
+    x, fault = draw_values("normal", 100, 0).to(DEVICE), RuntimeError(text)
+    with (
+        mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=mock.Mock(side_effect=fault)),
+        pytest.raises(RuntimeError, match=r"can no longer use it\. Restart with PTCOLLECT_KERNELS=0") as caught,
+    ):
+        pc.codecs.int8().encode(x, KEY)
+    assert caught.value.__cause__ is fault
+
+
+@emulated_only
+@pytest.mark.parametrize(
+    "text", ["CUDA error: an illegal memory access was encountered", "Triton Error [CUDA]: misaligned address"]
+)
+def test_a_fault_of_the_device_raises_because_the_eager_code_cannot_run_either(text):
+    run_on_device(1, check_fault, text=text)
+
+
 def check_capture(rank, n):
     error = PASSING_ERRORS[0][0]
     assert list_tries(64, error, failures=1, uses=1) == [0]
