@@ -148,7 +148,7 @@ def test_the_device_tests_without_a_gpu_say_once_what_to_run():
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/test_kernel_check.py"]
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode
-    assert (result.stdout + result.stderr).count("python -m benchmarks gpu_report --tests") == 1
+    assert (result.stdout + result.stderr).count("make test-gpu PYTHON=") == 1
 
 
 def test_ranks_that_cannot_connect_are_not_started_again():
