@@ -90,7 +90,8 @@ class OutOfTurnError(TreeMismatchError):
 class PeerLostError(PtcollectError, RuntimeError):
     """A peer died, raised, or stayed silent past the timeout, so this call cannot finish on any rank.
 
-    It is a ``RuntimeError``, as the errors of torch's own collectives are.
+    It is a ``RuntimeError``, as the errors of torch's own collectives are. On NCCL, restart the job after it, because
+    torch's watchdog may end any rank that was waiting for the peer.
 
     >>> import ptcollect as pc
     >>> (

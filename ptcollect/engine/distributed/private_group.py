@@ -1,8 +1,11 @@
 """`PrivateGroup`: an internal duplicate of the user's process group, created at first use or by `engine.connect`.
 
-It is dropped when a call fails: the peers' transfers then fail at once, the user's group stays usable, and the next
-call creates another. It always has a transport for control messages and CPU tensors, and one for each device whose
-tensors the user's group sends from there. A collective among some of the ranks gets a further one.
+It always has a transport for control messages and CPU tensors, and one for each device whose tensors the user's group
+sends from there. A collective among some of the ranks gets a further one.
+
+It is dropped when a call fails, so that the peers' transfers fail at once. On gloo, the user's group stays usable, and
+the next call creates another. On NCCL, torch's watchdog can see the closed sockets before `abort_if_peer_failed` has
+run, and then ends the peer's process. There, dropping only prevents hangs and wrong results.
 """
 
 from __future__ import annotations
@@ -198,6 +201,10 @@ class PrivateGroup:
 
         NCCL requires each rank to abort its own communicator.
         """
+        # NCCL's guide allows an abort only while no thread is inside NCCL. But the first launch to a peer blocks until
+        # that peer connects, which a failed one never does, and torch's timeout covers only finished launch calls.
+        # Waiting for the caller to leave NCCL would therefore hang. Non-blocking communicators avoid the conflict, and
+        # are inherited from the user's group. They are no default, because NCCL 2.26 can hang with them.
         if self.launched and (note := self.notes.read(_LOOK)) is not None:
             self._failure = note
             self._close_devices()
