@@ -2,7 +2,7 @@
 
 import atexit
 import gc
-import importlib
+import importlib.util
 from contextlib import suppress
 
 _LAZY_MODULES = (
@@ -19,6 +19,8 @@ def preload_modules():
     for name in _LAZY_MODULES:
         with suppress(ModuleNotFoundError):  # older releases lack some
             importlib.import_module(name)
+    if importlib.util.find_spec("triton") is None:  # as with a CPU build of torch, which gets its own message
+        return
     cache, compiler = map(importlib.import_module, ("triton.runtime.cache", "triton.compiler.compiler"))
     (cache if hasattr(cache, "triton_key") else compiler).triton_key()  # a cached hash of Triton's whole library
     atexit.register(gc.unfreeze)  # Triton reports the objects that the suite has frozen as leaks
