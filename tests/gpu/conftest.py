@@ -19,7 +19,7 @@ def pytest_sessionstart(session):
     if result.returncode:
         errors = [line for line in result.stderr.splitlines() if "Error: " in line]
         cause = errors[-1] if errors else f"exit code {result.returncode}"
-        pytest.exit(
+        raise pytest.UsageError(
             f"torch {torch.__version__} cannot use a GPU ({cause}). Name the Python that you train with: "
             "make test-gpu PYTHON=/path/to/python"
         )
