@@ -89,8 +89,8 @@ def run_device_tests(path: str, device_type: str) -> str:
     """
     if importlib.util.find_spec("pytest") is None:
         raise PartError(
-            "The device tests need pytest and ptcollect's test extra; make test-gpu installs and runs them with "
-            f"PyPI's torch. To test your own torch, first run: {sys.executable} -m pip install -e '.[test]'"
+            "The device tests need pytest and ptcollect's test extra; make test-gpu installs pytest and runs "
+            f"them. To run them from the report, first run: {sys.executable} -m pip install -e '.[test]'"
         )
     # A rank that prints fails its test.
     variables = {name: value for name, value in os.environ.items() if not name.startswith("NCCL_DEBUG")}

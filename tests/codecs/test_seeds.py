@@ -15,7 +15,7 @@ C = pc.codecs
 CPU = torch.device("cpu")
 KEY = C.Key(3, "w", 1, 0)
 CODECS = {
-    **{name: getattr(C, name) for name in ("sqrt8", "sqrt4", "rotated")},
+    **{name: getattr(C, name) for name in ("sqrt8", "sqrt5", "sqrt4", "rotated")},
     **{name: partial(getattr(C, name), stochastic=True) for name in ("int8", "int4", "ternary")},
     "randk": partial(C.randk, 0.5),
 }
@@ -38,7 +38,7 @@ def test_each_seed_has_its_own_result_and_survives_pickle_and_repr(name):
         assert torch.equal(pc.simulate(copy, GRADS).trees[1]["w"], results[1])
 
 
-@pytest.mark.parametrize("name", ["sqrt8", "sqrt4"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt5", "sqrt4"])
 def test_the_mean_over_the_seeds_of_a_dither_is_the_input_and_the_kernel_agrees(name):
     x, decoded = GRADS[0]["w"].flatten(), []
     for seed in range(64):

@@ -112,7 +112,7 @@ def test_fsdp_prediction_counts_two_all_gathers_and_compresses_only_inter_node_g
     rows, _ = run(*FSDP)
     ring = 7 / 8 * 0.192
     expected = {STOCK: 3 * ring, "dense": 3 * ring, "bf16": 3 * ring, "sqrt8": 2 * ring + INT8_BYTES / 2 / 1e9}
-    expected["sqrt4"] = 2 * ring + 96e6 * 4.5 / 8 / 2 / 1e9
+    expected["sqrt5"] = 2 * ring + 96e6 * 5.5 / 8 / 2 / 1e9
     assert {name: row["stages"]["transfer"] for name, row in rows.items()} == close(expected)
     assert rows["sqrt8"]["bytes"] == close(2 * 7 / 8 * 192e6 + 3 / 4 * 384e6 + INT8_BYTES / 8)
 

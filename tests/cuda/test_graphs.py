@@ -224,7 +224,7 @@ def check_whole_steps(rank, n, programs, pipeline):
 
 @reuses_ranks
 @pytest.mark.parametrize("programs", ["call hook", "plain ddp"])
-@pytest.mark.parametrize("pipeline", ["sqrt8", "sqrt4", "readme"])
+@pytest.mark.parametrize("pipeline", ["sqrt8", "sqrt5", "sqrt4", "readme"])
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_replays_of_a_compressed_step_equal_eager_steps_and_launch_as_much(nodes, pipeline, programs):
     run_on_gpus(2 * nodes, check_whole_steps, nodes=nodes, programs=programs, pipeline=pipeline)

@@ -67,6 +67,9 @@ def check_triton(rank, n, adapter, name):
         ("hsdp", "sqrt8", 4, 2),
         ("ddp", "sqrt4", 3, 1),
         ("fsdp", "sqrt4", 2, 1),
+        ("ddp", "sqrt5", 4, 2),
+        ("fsdp", "sqrt5", 2, 1),
+        ("hsdp", "sqrt5", 4, 2),
     ],
 )
 def test_training_with_triton_kernels_matches_the_float64_reference(adapter, name, n, nodes):
@@ -115,7 +118,7 @@ def test_diloco_matches_the_float64_reference(adapter, replicas, options):
 
 
 def check_host_waits(rank, n, adapter):
-    for name, expected_waits in {"dense": 0, "bf16": 0, "sqrt8": 0, "sqrt4": 0, "int8": 1}.items():
+    for name, expected_waits in {"dense": 0, "bf16": 0, "sqrt8": 0, "sqrt5": 0, "sqrt4": 0, "int8": 1}.items():
         model, optimizer, handle = attach_to_new_model(adapter, name)
         train(model, optimizer, range(11))  # DDP waits for its timers in the first ten
         x = make_batch(rank, 11).cuda()

@@ -16,7 +16,7 @@ from tests.adapters.replicas import OUTER_LR, Reference
 WIDTH = 24
 LEARNING_RATE = 0.1
 STEPS = 4
-TOLERANCES = {"dense": 1e-5, "bf16": 0.02, "fp16": 0.002, "int8": 0.02, "sqrt8": 0.02, "sqrt4": 0.3}
+TOLERANCES = {"dense": 1e-5, "bf16": 0.02, "fp16": 0.002, "int8": 0.02, "sqrt8": 0.02, "sqrt5": 0.15, "sqrt4": 0.3}
 """The upper bound on `measure_error` for each preset pipeline."""
 
 

@@ -10,7 +10,7 @@ from tests.support import emulated_gpu
 from tests.support.codec_table import same_data
 from tests.support.hops import draw_values
 
-CODECS = ("sqrt8", "sqrt4", "int8", "int4", "bf16", "fp16")
+CODECS = ("sqrt8", "sqrt5", "sqrt4", "int8", "int4", "bf16", "fp16")
 
 
 def build_pipeline(codec):

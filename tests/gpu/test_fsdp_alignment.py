@@ -12,7 +12,13 @@ from tests.support.codec_table import round_trip
 from tests.support.hops import draw_values
 
 pytestmark = needs_streams
-WIDTHS = {"sqrt8": 5 * 256, "sqrt4": 35 * 32, "int4": 17 * 64, "fp8": 3 * 256}  # odd numbers of scales
+WIDTHS = {
+    "sqrt8": 5 * 256,
+    "sqrt5": 35 * 32,
+    "sqrt4": 35 * 32,
+    "int4": 17 * 64,
+    "fp8": 3 * 256,
+}  # odd numbers of scales
 
 
 def check_alignment(rank, n):

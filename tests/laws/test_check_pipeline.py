@@ -234,7 +234,7 @@ def test_faulty_stage_raises_an_error_that_names_the_violated_invariant(law):
 
 
 @pytest.mark.parametrize("nodes", [2, [0, 0, 0, 1, 1]])
-@pytest.mark.parametrize("text", ["dense", "int8", "sqrt8", "sqrt4", "low_rank", "recipes.diloco(2)"])
+@pytest.mark.parametrize("text", ["dense", "int8", "sqrt8", "sqrt5", "sqrt4", "low_rank", "recipes.diloco(2)"])
 def test_preset_pipelines_pass_check_pipeline_on_several_nodes(text, nodes):
     check_pipeline(text, nodes=nodes)
 

@@ -67,7 +67,7 @@ def test_a_gather_reads_only_the_rows_of_their_owners(layout, backend):
 
 
 @pytest.mark.parametrize(
-    "codec", ["bf16", "fp16", "sqrt8", "sqrt4", "int8", "int4", "sign", pc.codecs.topk(0.5)], ids=str
+    "codec", ["bf16", "fp16", "sqrt8", "sqrt5", "sqrt4", "int8", "int4", "sign", pc.codecs.topk(0.5)], ids=str
 )
 def test_a_compressed_gather_gives_all_ranks_the_same_bits(codec):
     trees = [{"a": draw(rank, (5, 300)), "b": 1e-3 * draw(rank, (64, 30))} for rank in range(4)]

@@ -49,7 +49,7 @@ def test_results_and_residuals_are_those_of_decoded_values(backend, codec):
 @every_backend
 @pytest.mark.parametrize("reducer", REDUCERS, ids=lambda each: each.__name__)
 @pytest.mark.parametrize("nodes", [2, 3])
-@pytest.mark.parametrize("codec", ["sqrt8", "sqrt4", "bf16"])
+@pytest.mark.parametrize("codec", ["sqrt8", "sqrt5", "sqrt4", "bf16"])
 def test_the_gather_sends_packets(backend, reducer, nodes, codec):
     numel = NODE_SIZE * nodes * 4096
     trees, codec = draw(NODE_SIZE * nodes, shapes=[(numel,)]), pc.compress(codec).codec
@@ -115,7 +115,7 @@ def test_a_value_that_is_not_finite_skips_the_step_on_all_ranks(backend, bad):
 
 @every_backend
 @pytest.mark.parametrize("reducer", REDUCERS, ids=lambda each: each.__name__)
-@pytest.mark.parametrize("codec", ["sqrt8", "sqrt4", "topk"])
+@pytest.mark.parametrize("codec", ["sqrt8", "sqrt5", "sqrt4", "topk"])
 def test_plan_counts_the_gathered_packets(backend, reducer, codec):
     pipeline, x = pc.chain(pc.shard(), pc.compress(codec), reducer()), torch.ones(6 * 1280)
     options = {"link": pc.two_level(pc.Link("100gbit"), pc.Link("10mbit"), NODE_SIZE), "backend": backend}
