@@ -37,7 +37,7 @@ def train(model: nn.Module, pairs: Tensor, rank: int, world_size: int) -> None:
         rows = torch.arange(len(batch), device=batch.device).tensor_split(world_size)[rank]
         queries, keys = embed(model, batch[rows])
         # The ranks' shares differ in length. Backward returns each key's gradient to its rank.
-        keys = pc.all_gather(keys, tiled=True, differentiable=True)
+        keys = pc.all_gather(keys, tiled=True)
         logits = queries @ keys.T / TEMPERATURE
         loss = F.cross_entropy(logits, rows, reduction="sum")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,15 +13,15 @@ from ptcollect.engine.distributed import engine
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional import compiled, traced
 from ptcollect.engine.functional.captures import end_watch, start_watch
+from ptcollect.engine.functional.derivatives import attach_derivative
 from ptcollect.engine.functional.ranks import active_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.cut import Cut, refuse_backward
 from ptcollect.foundation.leaves.traced import has_tangent, map_tensors
 from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.torch_internals.func import in_make_fx, in_transform, may_be_traced
+from ptcollect.foundation.torch_internals.func import in_fake_mode, in_make_fx, in_transform, may_be_traced
 from ptcollect.stages.comm.context import position
 from ptcollect.stages.pipeline import Engine, Pipeline
 
@@ -32,12 +33,14 @@ class Dispatcher(Engine):
 
     def run(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
         caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
-        may_cut = pipeline._traits.has_custom_code and "differentiable" not in options and torch.is_grad_enabled()
-        if may_cut and not may_be_traced():
-            outcome = _run_user_code(pipeline, tree, state, options, caller)
-        else:
-            outcome = _route_call(pipeline, tree, state, options, caller)
-        return outcome.tree, outcome.state
+        has_custom_code = pipeline._traits.has_custom_code
+        may_capture = has_custom_code and "differentiable" not in options and torch.is_grad_enabled()
+        if may_capture and not may_be_traced():
+            return _run_user_code(pipeline, tree, state, options, caller)
+        outcome = _route_call(pipeline, tree, state, options, caller)
+        if outcome.record is None:
+            return outcome.tree, outcome.state
+        return attach_derivative(pipeline, tree, state, outcome), outcome.state
 
     def start(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
         _refuse_make_fx(pipeline, options, "start() of", "use update")
@@ -47,7 +50,10 @@ class Dispatcher(Engine):
                 "update() instead"
             )
         caller = Caller(_DIRECT, pipeline, is_direct=True, has_float_means=True)
-        return engine.start(pipeline, tree, state, options, caller)
+        pending = engine.start(pipeline, tree, state, options, caller)
+        if torch.is_grad_enabled():
+            pending._attach_derivative = partial(attach_derivative, pipeline, tree, state)
+        return pending
 
     def record(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> tuple[Any, State]:
         return compiled.record(pipeline, tree, state, options)
@@ -61,12 +67,17 @@ def run_for_adapter(
     return _route_call(pipeline, tree, state, options, caller)
 
 
-def _run_user_code(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
-    """Run a call without autograd. If a stage captures a tensor with a derivative, the results raise in backward."""
+def _run_user_code(
+    pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller
+) -> tuple[Any, State]:
+    """Run a call whose stages may capture tensors with a derivative."""
     watch = start_watch(pipeline, tree, state, options.get("params"))
     with watch or nullcontext():
         outcome = engine.run(pipeline, tree, state, options, caller)
-    return outcome._replace(tree=refuse_backward(outcome.tree, Cut())) if end_watch(pipeline, watch) else outcome
+    captured = end_watch(pipeline, watch)
+    if outcome.record is None and not captured:
+        return outcome.tree, outcome.state
+    return attach_derivative(pipeline, tree, state, outcome, captured), outcome.state
 
 
 def _route_call(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
@@ -83,7 +94,14 @@ def _route_call(pipeline: Pipeline, tree: Any, state: State | None, options: Run
         return traced.run(pipeline, tree, state, options, traced_caller)
     if in_make_fx():
         return _run_under_make_fx(pipeline, tree, state, options, traced_caller)
+    if in_fake_mode():
+        _refuse_fake_tensors(pipeline, options)
     return engine.run(pipeline, tree, state, options, caller)
+
+
+def _refuse_fake_tensors(pipeline: Pipeline, options: RunOptions) -> None:
+    if pipeline.needs_group and _has_peers(options):
+        raise PipelineError(f"{pipeline!r} cannot send a FakeTensor; with torch.export, pass strict=True")
 
 
 def _run_under_make_fx(

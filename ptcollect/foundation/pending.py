@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext
 from typing import Any, Generic
 
+import torch
 from typing_extensions import TypeVar
 
 from ptcollect.foundation.compiling import eager
@@ -34,6 +35,8 @@ class Pending(Generic[Tree_co]):
         self._future = future
         self._check = check  # raises where a wait would never end
         self._make_timer = make_timer
+        self._attach_derivative: Callable[[Any], Any] | None = None  # given the outcome, it returns the tree
+        self._tree: Any = None  # with that derivative
 
     @eager
     def wait(self) -> tuple[Tree_co, State]:
@@ -42,7 +45,11 @@ class Pending(Generic[Tree_co]):
             self._check()
         with self._make_timer():
             outcome = self._future.result()
-        return outcome.tree, outcome.state
+        if self._attach_derivative is not None and outcome.record is not None:
+            with torch.enable_grad():  # as it was at the start
+                self._tree = self._attach_derivative(outcome)
+        self._attach_derivative = None  # it holds the inputs
+        return (outcome.tree if self._tree is None else self._tree), outcome.state
 
     def done(self) -> bool:
         """Return whether `wait` would return at once. This differs between ranks, so never base communication on it."""

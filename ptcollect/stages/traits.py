@@ -20,6 +20,8 @@ class Traits(Generic[P]):
         self._pipeline = pipeline
         self.empty_calls_left = EMPTY_CALLS
         """0 once a direct call has had a tensor."""
+        self.derivative_kind: Any = None
+        """How the results of a call get their derivative, once one has needed that; see `attach_derivative`."""
         self.direct_calls = 0
         self.has_capture = False
         """Whether custom code reads a tensor with a derivative beside its arguments; see `start_watch`."""

@@ -16,6 +16,7 @@ from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
 from ptcollect.engine.call.caller import Caller
 from ptcollect.engine.call.control import Control
 from ptcollect.engine.call.metrics import Meter
+from ptcollect.engine.call.subclasses import open_wrappers
 from ptcollect.engine.dispatch import run_for_adapter
 from ptcollect.engine.distributed.engine import send_control
 from ptcollect.foundation.leaves.dtensors import local
@@ -127,12 +128,15 @@ def combine_tensors(
     """Run `pipeline` on `tensors` in place, from a fresh state. An entry that is None contributes zeros."""
     # Never empty: ranks that hold other shards may have something to send, and all ranks of a mesh make the call.
     tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
+    if pipeline.copies:
+        tree = open_wrappers(tree)
+    targets = {name: each for name, each in tree.items() if each is not None}
     tree = tree or {"nothing": torch.empty(0, device="cpu")}
     state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
     options = options | {"missing": "zeros", "check": "every_step"}
     caller = Caller(meter=meter, dense_bytes=0, stage_options=ON_WEIGHTS)
     values = run_for_adapter(pipeline, tree, state, options, caller).tree
-    write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
+    write_tensors(targets, values, before_write)
 
 
 def write_tensors(targets: Leaves, values: Leaves, before_write: BeforeWrite | None = None) -> None:

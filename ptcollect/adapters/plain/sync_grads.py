@@ -24,6 +24,7 @@ from ptcollect.engine.distributed.engine import get_compared_parameters
 from ptcollect.engine.functional.crossings import refuse_weighted_crossing
 from ptcollect.errors import PipelineError, TreeMismatchError, warn_caller
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
 from ptcollect.foundation.leaves.modules import drop_frozen, find_rescaled
 from ptcollect.foundation.leaves.tree import Leaves
@@ -106,6 +107,7 @@ def reduce_gradients(
     pipeline: Pipeline, params: Leaves, state: State, options: RunOptions, caller: Caller = AUXILIARY
 ) -> State:
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
+    _sum_partial_gradients(params)
     local_grads = {name: p.grad if p.requires_grad else None for name, p in params.items()}
     caller = caller._replace(like=params, defers_writes=True)
     if pipeline._reads_params:
@@ -118,6 +120,14 @@ def reduce_gradients(
         check_options_in_place(caller.name, options, write_failed=True)
         raise
     return outcome.state
+
+
+def _sum_partial_gradients(params: Leaves) -> None:
+    """Complete the gradients that are partial sums, as those of a norm under ``SequenceParallel`` are."""
+    for param in filter(is_dtensor, params.values()):
+        grad: Any = param.grad
+        if is_dtensor(grad) and any(placement.is_partial() for placement in grad.placements):
+            param.grad = grad.redistribute(placements=param.placements)  # type: ignore[attr-defined]
 
 
 def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:

@@ -11,8 +11,10 @@ from torch import Tensor
 from ptcollect.engine.call.metrics import Meter
 from ptcollect.engine.call.replica_probe import ReplicaProbe
 from ptcollect.engine.call.step_probe import StepProbe
+from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.comm.call_facts import StageOptions
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.pipeline import Pipeline
 
@@ -85,6 +87,15 @@ FOR_USER = Caller(has_float_means=True)
 """For a user's own call that is simulated or traced."""
 
 
+class Record(NamedTuple):
+    """What the derivative of a call needs to know about it."""
+
+    context: Context
+    options: Options
+    number: int
+    """See `Endpoint.direct_calls`."""
+
+
 class Outcome(NamedTuple):
     """The result of a call."""
 
@@ -94,3 +105,5 @@ class Outcome(NamedTuple):
     """Functions that write results over the input's leaves, for `run_deferred`; see `Caller.defers_writes`."""
     variables: frozenset[str] = frozenset()
     """The leaves that are among `Caller.variables` on any rank."""
+    record: Record | None = None
+    """Set if autograd is recording, the caller has not passed ``differentiable=``, and an input requires grad."""

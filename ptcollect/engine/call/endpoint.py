@@ -36,6 +36,8 @@ class Endpoint(Links):
     """Axis -> `Transport.round_trip`, which only the ranks along it have in common."""
     round_trip: float = 0.0
     """The longest round-trip time on any rank, once the ranks have agreed on it. It determines the window."""
+    direct_calls: int = 0
+    """The user's own calls on which the ranks have agreed. A backward pass names its call by this number."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
     known_trees: KnownTrees = field(default_factory=KnownTrees)
 

@@ -68,6 +68,13 @@ class Description:
     """The digest of this rank's `KnownTree`, if it has one."""
 
 
+BACKWARD_ROLE = "the backward pass of "
+BACKWARD_ADVICE = (
+    "every rank's loss must depend on the same calls. Where a result is unused, add 0 * result.sum() to the loss, and "
+    "where an input has no history, pass differentiable=True on all ranks"
+)
+
+
 def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:
     """Return the entry of `Description.leaves` for a leaf."""
     if leaf is None:
@@ -104,6 +111,11 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> No
                 expected, found = first.pipeline, odd.pipeline
             if what in ("missing options", "check options"):
                 expected, found = repr(expected), repr(found)
+            if BACKWARD_ROLE in f"{first.pipeline} {odd.pipeline}":
+                raise CallMismatchError(
+                    f"ranks called with different {_LABELS.get(what, what)}: {first.rank} has {expected}, {odd.rank} "
+                    f"has {found}; {BACKWARD_ADVICE}"
+                )
             raise CallMismatchError(
                 f"ranks called with different {_LABELS.get(what, what)}: {first.rank} has {expected}, {odd.rank} has "
                 f"{found}; every rank must make the same call in the same order. One rank may have made an extra "
@@ -186,6 +198,8 @@ def _check_zeros_allowed(path: str, found: str, kind: _LeafKind, name: str, miss
         raise TreeMismatchError(
             f"leaf {path!r} is None {found}; pass a tensor on all ranks: zeros, or with tiled=True one of length 0"
         )
+    if name in ("ppermute", "all_to_all"):  # they have no option `missing`
+        raise TreeMismatchError(f"leaf {path!r} is None {found}; pass a tensor on all ranks, such as zeros")
     if missing_option != "zeros":
         raise TreeMismatchError(
             f'leaf {path!r} is None (no gradient) {found}; pass missing="zeros" to count a missing gradient as zeros'

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from ptcollect.engine.call.agreement import Proposal, agree, agree_with_twins, canonical_once
 from ptcollect.engine.call.arrivals import Arrivals
-from ptcollect.engine.call.caller import Caller, Outcome
+from ptcollect.engine.call.caller import Caller, Outcome, Record
 from ptcollect.engine.call.counters import INTEGERS, average_counters, find_counters
 from ptcollect.engine.call.during_backward import DuringBackward
 from ptcollect.engine.call.endpoint import Endpoint
@@ -35,12 +35,12 @@ from ptcollect.engine.call.results import copy_aliased_leaves, have_disjoint_mem
 from ptcollect.engine.call.resume import resolve_rank_state
 from ptcollect.engine.call.shards import check_shards_not_averaged, find_unsharded_leaves
 from ptcollect.engine.call.sparse import WithSparse
+from ptcollect.engine.call.subclasses import read_wrappers
 from ptcollect.engine.call.usage import fill_missing
 from ptcollect.engine.call.void_steps import build_skipped_step, should_skip_step, warn_of_nan
 from ptcollect.engine.call.weights import apply_sample_weight, check_weighted
 from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, is_capture_error
-from ptcollect.foundation.leaves.cut import Cut, CutTensor, find_history, refuse_backward
 from ptcollect.foundation.leaves.dtensors import is_dtensor, list_shard_dims, shard_of
 from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, refuse_empty
@@ -96,8 +96,8 @@ class CallSteps:
 
     is_traced = False
     """Whether autograd or `vmap` follows the call."""
-    cut: Cut | None = None
-    """The results that must raise in a backward pass, if `read` has found any."""
+    may_have_history = False
+    """Whether `read` has found an input that may give the results a history."""
     counters: Mapping[str, torch.dtype] = {}
     """The integer leaves whose means are floats, with the dtypes of their means."""
 
@@ -183,10 +183,12 @@ class CallSteps:
         if structure.numbers:
             leaves |= convert_integers(self.pipeline, structure.numbers, self.size)
         if self.options.differentiable is None and not is_from_model:  # sync_grads keeps the graph of .grad
-            tensors = *leaves.values(), *structure.dtensors.values()
-            may_have_history = CutTensor in structure.other_types or any(map(_requires_grad, tensors))
-            if may_have_history or self.options.weight_has_derivative or self.options.params is not None:
-                self.cut = _find_cut(self.pipeline, tree, self.options)
+            tensors = *leaves.values(), *structure.subclasses.values()
+            has_other_inputs = self.options.weight_variable is not None or self.options.params is not None
+            self.may_have_history = has_other_inputs or any(map(_requires_grad, tensors))
+        needs_memory = self.size > 1 and not (self.is_local_step or self.pipeline._compares_only)
+        if structure.subclasses and needs_memory:
+            leaves |= read_wrappers(leaves, structure.subclasses)
         return leaves, structure
 
     def _build_context(self, step: int, structure: Structure) -> Context:
@@ -254,6 +256,9 @@ class CallSteps:
             leaves = await fill_missing(inputs.structure.paths, leaves, caller.like, inputs.sent, context)
         if self.sends and caller.probe is not None and caller.probe.may_differ:
             await caller.probe.find_difference(context)
+
+        if self.sends and caller.is_direct:
+            self.endpoint.direct_calls += 1
 
         has_sparse = bool(caller.like) and any(map(_is_sparse, leaves.values()))
         stage_states = self._extend_states(inputs, leaves)
@@ -408,12 +413,12 @@ class CallSteps:
         if inputs.structure.numbers:
             leaves = restore_numbers(leaves, inputs.structure.numbers)
         tree = inputs.structure.unflatten(leaves)
-        if outputs.context.call.learned_factors and self.caller.is_direct and self.options.differentiable is None:
-            self.cut = Cut()
-        if self.cut is not None:
-            tree = refuse_backward(tree, self.cut)
+        record = None
+        has_learned_factors = bool(outputs.context.call.learned_factors) and self.options.differentiable is None
+        if self.may_have_history or has_learned_factors:
+            record = Record(outputs.context, self.options, self.endpoint.direct_calls)
         state = self._build_state(inputs, outputs) if self.pipeline.stateful else {}
-        return Outcome(tree, state, writes, inputs.variables)
+        return Outcome(tree, state, writes, inputs.variables, record)
 
     def _build_state(self, inputs: Inputs, outputs: Outputs) -> State:
         pipeline = self.pipeline
@@ -429,16 +434,6 @@ class CallSteps:
 _is_sparse = operator.attrgetter("is_sparse")
 _requires_grad = operator.attrgetter("requires_grad")
 _get_dtype = operator.attrgetter("dtype")
-
-
-def _find_cut(pipeline: Pipeline, tree: Any, options: Options) -> Cut | None:
-    """Return the results that depend on an input with a history, or None if there is none."""
-    if options.weight_has_derivative or (pipeline._reads_params and find_history(options.params)):
-        return Cut()
-    paths = find_history(tree)
-    if not paths:
-        return None
-    return Cut(paths) if all(stage.leafwise for stage in pipeline.all_stages()) else Cut()
 
 
 def _must_compare(pipeline: Pipeline, endpoint: Endpoint, options: Options) -> bool:

@@ -14,13 +14,12 @@ from ptcollect.engine.distributed import engine
 from ptcollect.engine.functional.ranks import active_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.cut import find_history
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tensordicts import restore_batch_sizes
-from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, name_leaves
+from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
-from ptcollect.foundation.torch_internals.func import may_be_traced, suspend_transforms
+from ptcollect.foundation.torch_internals.func import suspend_transforms
 from ptcollect.foundation.value import read_boolean
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
@@ -51,9 +50,9 @@ def all_gather(
         axis: name of the mesh dim to gather over; ``None`` where the group has one dimension.
         tiled: concatenate the leaves in rank order. Their first dimension may then differ by rank, leaf and call, and
             may be 0. The ranks first exchange these lengths, and send each leaf padded to the longest.
-        differentiable: whether derivatives pass through the call, as in `RunOptions`. The gradient of a rank's leaf is
-            the sum, over all ranks, of the gradients of its row. Beside `attach` or the DDP hook, pass a `group`
-            from ``dist.new_group()``, because those use their own group throughout backward.
+        differentiable: as in `RunOptions`, but bare parameters have a derivative by default too. The gradient of a
+            rank's leaf is the sum, over all ranks, of the gradients of its row. Beside `attach` or the DDP hook, pass
+            a `group` from ``dist.new_group()``, because those use their own group throughout backward.
 
     Returns:
         A tree of the same structure, in which a leaf of shape ``(...)`` has the shape ``(n, ...)``. A Python number
@@ -100,9 +99,6 @@ def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
                 f"all_gather(tiled=True): leaf {path!r} is a scalar, so it has no dimension to concatenate; pass "
                 "torch.as_tensor(x).reshape(1), or gather it without tiled=True"
             )
-    if not (options.get("differentiable") or may_be_traced()):  # a padded parameter would have a history
-        given, computed = name_leaves(tree), find_history(tree)
-        leaves = {path: given[path] if path in computed else leaf.detach() for path, leaf in leaves.items()}
     padded = {path: _pad_rows(leaves[path], max(by_rank)) for path, by_rank in lengths.items()}
     stacked: Any = StackRanks(axis)(dict.fromkeys(structure.paths) | leaves | padded, **options)
     if is_virtual:

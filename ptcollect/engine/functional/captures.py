@@ -52,19 +52,20 @@ def _identify_memory(tensor: Tensor) -> object:
 def start_watch(pipeline: Pipeline, tree: Any, state: Any, params: Any) -> CaptureWatch | None:
     """Return a watch for this call of `pipeline`, or None if it runs without.
 
-    A watch slows down every operation. So it covers the calls 1, 2, 4, 8 ..., and its verdict holds until the next.
+    A watch slows down every operation. So it covers the calls 1, 2, 4, 8 ..., and each that follows a finding.
     """
     pipeline._traits.direct_calls += 1
-    if pipeline._traits.direct_calls.bit_count() > 1:
+    if pipeline._traits.direct_calls.bit_count() > 1 and not pipeline._traits.has_capture:
         return None
     return CaptureWatch(adopt_containers((tree, state, params)))
 
 
-def end_watch(pipeline: Pipeline, watch: CaptureWatch | None) -> bool:
-    """Record the verdict of `watch`, and return whether the last watched call has read a captured tensor."""
-    if watch is not None:
-        pipeline._traits.has_capture = bool(watch.found)
-    return pipeline._traits.has_capture
+def end_watch(pipeline: Pipeline, watch: CaptureWatch | None) -> list[Tensor]:
+    """Record the verdict of `watch`, and return the captured tensors that it has found."""
+    if watch is None:
+        return []
+    pipeline._traits.has_capture = bool(watch.found)
+    return list(watch.found.values())
 
 
 def refuse_derivatives(results: Any, captured: Sequence[Tensor], stage: Pipeline) -> Any:

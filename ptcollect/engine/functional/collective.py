@@ -22,11 +22,11 @@ from ptcollect.engine.functional.captures import CaptureWatch
 from ptcollect.engine.functional.crossings import note_crossing
 from ptcollect.engine.functional.moves import Move
 from ptcollect.engine.simulation.simulate import simulate
-from ptcollect.errors import PeerLostError, PipelineError, TreeMismatchError
+from ptcollect.errors import CallMismatchError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import accumulation_dtype, has_fractions
 from ptcollect.foundation.leaves.traced import Rebuild, map_tensors, split_tensors
-from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.leaves.tree import ROOT, Leaves
 from ptcollect.foundation.options import RunOptions
 from ptcollect.foundation.state.formats import make_state
 from ptcollect.foundation.state.layout import StageStates, key_stage_states, order_stage_states
@@ -164,7 +164,9 @@ class TracedCall:
             outcome = engine.run(section, tree, state, add_params(self.options, params), caller)
         except (TreeMismatchError, PeerLostError) as error:
             if role:
-                error.args = (f"in {role}{self.stage!r}, which all ranks must run for the same calls: {error}",)
+                has_other_leaves = isinstance(error, TreeMismatchError) and not isinstance(error, CallMismatchError)
+                advice = "; if only some ranks' leaves have a history, pass differentiable=True" * has_other_leaves
+                error.args = (f"in {role}{self.stage!r}, which all ranks must run for the same calls: {error}{advice}",)
             raise
         return self._flatten(section, outcome.tree, outcome.state)
 
@@ -208,9 +210,9 @@ class TracedCall:
     def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
         stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])
         step = self.call_number if self.derivatives else self.context.step
-        return dict(zip(self.paths, tensors, strict=False)), make_state(
-            step, key_stage_states(section.state_names, stage_states)
-        )
+        # A line of a mesh may have no leaves, but a call needs a tree.
+        tree: Any = dict(zip(self.paths, tensors, strict=False)) or {ROOT: None}
+        return tree, make_state(step, key_stage_states(section.state_names, stage_states))
 
     def _flatten(self, section: Pipeline, tree: Leaves, state: dict[str, Any]) -> list[Tensor]:
         state_tensors, self.layout.after = split_tensors(order_stage_states(section.state_names, state))

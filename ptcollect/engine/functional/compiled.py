@@ -16,19 +16,17 @@ from typing import Any, NoReturn, cast
 
 import optree
 import torch
-from torch import Tensor, fx
+from torch import Tensor
 
 from ptcollect.engine.call.caller import Caller, Outcome
 from ptcollect.engine.call.counters import INTEGERS, find_counters
 from ptcollect.engine.distributed import engine
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional.captures import end_watch, start_watch
+from ptcollect.engine.functional.derivatives import differentiates_parameters
 from ptcollect.engine.functional.stale_captures import explain_stale_capture
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.cut import Cut, refuse_backward
 from ptcollect.foundation.leaves.dtensors import is_dtensor
-from ptcollect.foundation.leaves.dtypes import has_fractions
-from ptcollect.foundation.leaves.operands import select_arguments
 from ptcollect.foundation.leaves.tree import NAMESPACE, name_leaves
 from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.checkpoint import has_per_rank_entries
@@ -75,7 +73,7 @@ def record(
     stages = {name: value for name, value in drop_owner(state).items() if name != "step"}
     has_counters = any(isinstance(leaf, _NUMBERS) for leaf in split_tree(stages, NAMESPACE)[0])
     leaves, layout = split_tree((tree, state, options), NAMESPACE)
-    obstacle = _find_obstacle([*leaves, *others], state, options)
+    obstacle = _find_obstacle([*leaves, *others], state, options, _takes_parameters(pipeline, id(pipeline)))
     if not (obstacle or in_dynamo):
         obstacle = _find_frozen_value(state, options, has_counters=has_counters)
     # Reading an id makes the compiler guard on it.
@@ -91,26 +89,18 @@ def record(
         graphs.keep_with_graph((pipeline, group))
     read_leaf = _unpack(results, counters.tolist() if has_counters else integers)
     tree, after = [join_tree(part, read_leaf, NAMESPACE) for part in layout[2][:2]]
-    if "differentiable" not in options and any(map(_has_history, leaves)):
-        if in_dynamo:
-            _watch_uses(key)
-        else:
-            tree = refuse_backward(tree, Cut())
     if "step" not in state:
         return tree, {}
     return tree, make_state(state["step"] + 1, {name: after[name] for name in stages}, owner=owner)
 
 
-def _has_history(leaf: Any) -> bool:
-    return isinstance(leaf, Tensor) and leaf.requires_grad and not leaf.is_leaf
-
-
 @graphs.run_at_trace_time
-def _watch_uses(key: str) -> None:
-    graphs.call_after_tracing(functools.partial(refuse_differentiable_uses, key))
+def _takes_parameters(pipeline: Pipeline, guarded_id: int) -> bool:
+    is_initialized = bool(vars(pipeline))  # `_register` refuses one that the traced code has built
+    return is_initialized and differentiates_parameters(pipeline)
 
 
-def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) -> str:
+def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any], takes_parameters: bool) -> str:
     """Return why a call with these arguments cannot be in a graph; empty if it can."""
     differentiable = options.get("differentiable")
     if differentiable or in_transform() or in_forward_ad():
@@ -139,13 +129,12 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
                 f"a pipeline call in a compiled graph cannot take a {type(leaf).__name__}; pass plain tensors in "
                 f"containers that are registered with optree or torch's pytree, or {_OUTSIDE}"
             )
-    # Only scalars are worth logging, so this need not wait for a backward pass.
     tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
-    has_history = any(leaf is options.get("weight") or (leaf.ndim > 0 and not leaf.is_leaf) for leaf in tracked)
+    has_history = any(takes_parameters or leaf is options.get("weight") or not leaf.is_leaf for leaf in tracked)
     if has_history and differentiable is None:
         return (
-            "an input requires grad, but a pipeline call in a compiled graph has no derivative; pass "
-            f"differentiable=False to detach the result, or {_OUTSIDE}"
+            "an input requires grad, but a pipeline call in a compiled graph has no derivative; to log its result, "
+            f"detach the input or pass differentiable=False, and otherwise {_OUTSIDE}"
         )
     return ""
 
@@ -260,8 +249,9 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
 
 
 def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Outcome:
-    may_cut = pipeline._traits.calls_user_code and "differentiable" not in options and not isinstance(tree, _Refusal)
-    watch = start_watch(pipeline, tree, state, options.get("params")) if may_cut else None
+    runs_user_code = pipeline._traits.calls_user_code and not isinstance(tree, _Refusal)
+    may_capture = runs_user_code and "differentiable" not in options
+    watch = start_watch(pipeline, tree, state, options.get("params")) if may_capture else None
     with watch or nullcontext():
         outcome = engine.run(
             pipeline,
@@ -270,7 +260,7 @@ def _run_engine(pipeline: Pipeline, tree: Any, state: State | None, options: Run
             options | {"differentiable": False},
             Caller("compiled call", pipeline, has_float_means=True),
         )
-    if may_cut and end_watch(pipeline, watch):
+    if may_capture and end_watch(pipeline, watch):
         raise PipelineError(
             f"a stage of {pipeline!r} captures a tensor that requires grad, but a pipeline call in a compiled graph "
             "has no derivative; pass that tensor in params, or detach it if it is a constant"
@@ -325,43 +315,3 @@ def _describe_results(key: str, tensors: list[Tensor], integers: list[int], obst
 def _define_operator() -> object:
     schema = "(str key, Tensor[] tensors, SymInt[] integers, str obstacle) -> Tensor[]"
     return graphs.define_ordered_operator("call", schema, _run_call, _describe_results)
-
-
-# The counterpart of `CutTensor` in a compiled graph: finds a mean of a loss that enters a differentiable value.
-
-
-_OBSTACLE = (
-    "a value that requires grad is computed from the result of a pipeline call, which has no derivative in a compiled "
-    "graph; pass differentiable=False if that result is a constant, or else pass differentiable=True, and compile "
-    "without fullgraph=True"
-)
-
-
-def refuse_differentiable_uses(key: str, module: fx.GraphModule) -> None:
-    """Make the call `key` in the traced `module` raise if a value that requires grad depends on its result."""
-    for node in module.graph.nodes:
-        is_call = node.op == "call_function" and isinstance(node.args[0] if node.args else None, str)
-        if is_call and node.args[0] == key and _reaches_variable(node):
-            node.update_arg(3, _OBSTACLE)
-            module.recompile()
-
-
-def _reaches_variable(call: fx.Node) -> bool:
-    dependents = {call}
-    for node in call.graph.nodes:
-        operands: list[fx.Node] = []
-        fx.node.map_arg(select_arguments(node.target, node.args, node.kwargs), operands.append)
-        if dependents.isdisjoint(operands):
-            continue
-        outputs = _list_floats(node)
-        if any(output.requires_grad for output in outputs):
-            return True
-        if outputs:
-            dependents.add(node)
-    return False
-
-
-def _list_floats(node: fx.Node) -> list[Tensor]:
-    value: Any = node.meta.get("example_value")
-    values = value if isinstance(value, (list, tuple)) else [value]
-    return [each for each in values if isinstance(each, Tensor) and has_fractions(each)]

@@ -74,7 +74,7 @@ class TracedContext(Context):
 
     def communicate(self, stage: Pipeline, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
         """Run the communicating `stage` as a single autograd function."""
-        if not tree:
+        if not tree and not self._has_other_lines():
             return tree, state
         state_tensors, rebuild = split_tensors(state)
         layout = StateLayout(rebuild, rebuild)
@@ -90,6 +90,10 @@ class TracedContext(Context):
             results = refuse_derivatives(results, list(operation.captured.values()), stage)
             operation.captured.clear()
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])
+
+    def _has_other_lines(self) -> bool:
+        """Return whether ranks on another line of a real mesh may have leaves, and so need this rank in their call."""
+        return self.virtual_rank is None and len(self.axes) > 1
 
     def reduce_exactly(self, reducer: Pipeline, x: Tensor) -> Tensor:
         """Apply `reducer` to `x` without compression, ignoring this context's codec."""

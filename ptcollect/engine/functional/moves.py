@@ -62,6 +62,8 @@ def axis_index(axis: str | Sequence[str] | None = None, *, group: Group | None =
     else:
         context = Context(virtual.locate_rank())
     if axis is not None:
+        if not isinstance(axis, Iterable):
+            raise TypeError(f'axis_index(axis): expected the name of a mesh dim, such as "data", or None, got {axis!r}')
         names = [axis] if isinstance(axis, str) else axis
         context = context.along([context.axis(name, "axis_index") for name in names])
     if virtual is None:

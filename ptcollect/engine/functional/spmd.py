@@ -79,7 +79,9 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
     seconds = float("inf") if timeout is None else positive("spmd(timeout=...)", timeout)
 
     def run_on_all(*args: P.args, **kwargs: P.kwargs) -> list[R]:
-        job: Any = functools.partial(fn, *args, **kwargs), torch.get_rng_state()
+        # A fork inherits the last two, and a spawned rank must not differ from it.
+        settings = torch.get_rng_state(), torch.get_default_dtype(), torch.is_grad_enabled()
+        job: Any = functools.partial(fn, *args, **kwargs), *settings
         obstacle = _find_fork_obstacle(job)
         context = multiprocessing.get_context("spawn" if obstacle else "fork")
         job = _pickle_job(job, obstacle) if obstacle else job
@@ -238,8 +240,10 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
         for _, name in socket.if_nameindex():
             if name in ("lo", "lo0"):
                 os.environ["GLOO_SOCKET_IFNAME"] = name
-        function, random_state = pickle.loads(job) if isinstance(job, bytes) else job
+        function, random_state, default_dtype, has_grad = pickle.loads(job) if isinstance(job, bytes) else job
         torch.set_rng_state(random_state)
+        torch.set_default_dtype(default_dtype)  # type: ignore[no-untyped-call]
+        torch.set_grad_enabled(has_grad)
         # Not a file:// URL, because torch does not decode the characters that a URL escapes.
         file_store = dist.FileStore(os.fsencode(store), ranks)  # type: ignore[attr-defined, arg-type]
         file_store.set_timeout(dist.constants.default_pg_timeout)  # as torch does for a URL

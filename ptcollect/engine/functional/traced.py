@@ -28,6 +28,7 @@ from ptcollect.engine.functional.lifting import lift
 from ptcollect.engine.functional.ranks import active_ranks, copy_to_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fresh_copy, select_floating
+from ptcollect.foundation.leaves.history import copies_without_history
 from ptcollect.foundation.leaves.traced import (
     find_storage,
     inspect_values,
@@ -52,8 +53,19 @@ _call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
     """Run `Pipeline.update` in a form that autograd and `torch.func` can trace."""
+    return _finish(_TracedSteps(pipeline, state, options, caller), tree)
+
+
+def repeat(pipeline: Pipeline, tree: Any, options: RunOptions, caller: Caller, number: int) -> Outcome:
+    """Repeat the stateless direct call `number` in traced form, for its backward pass."""
+    steps = _TracedSteps(pipeline, None, options, caller)
+    steps.repeated_call = number
+    return _finish(steps, tree)
+
+
+def _finish(steps: _TracedSteps, tree: Any) -> Outcome:
     try:
-        next(drive(_TracedSteps(pipeline, state, options, caller).run(tree), _refuse_request))
+        next(drive(steps.run(tree), _refuse_request))
     except StopIteration as end:
         return cast("Outcome", end.value)
     raise AssertionError("internal error: a pipeline tried to send a message while torch traced it; please report this")
@@ -66,6 +78,14 @@ def _refuse_request(request: Request[Any], task: Task) -> NoReturn:
     )
 
 
+def _refuse_copies_without_history(stage_states: StageStates) -> None:
+    if any(tensor in copies_without_history for tensor in split_tensors(stage_states)[0]):
+        raise PipelineError(
+            "this call is differentiable, but its state is a constant copy of weights that autograd has computed; pass "
+            "differentiable=True to init too, or differentiable=False if the state is meant to be a constant"
+        )
+
+
 @dataclass(frozen=True, repr=False)
 class _Handshake(Pipeline):
     """A no-op pipeline that represents a traced call in the consistency check between ranks."""
@@ -76,8 +96,11 @@ class _Handshake(Pipeline):
     pipeline: Pipeline
     error: list[Exception] = field(compare=False)
     """Why this rank cannot take part; emptied on use, because pipelines stay in caches."""
+    is_backward: bool = False
 
     def __repr__(self) -> str:
+        if self.is_backward:
+            return f"the backward pass of {self.pipeline!r}"
         return f"a differentiable or batched call of {self.pipeline!r}"
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
@@ -91,6 +114,8 @@ class _Handshake(Pipeline):
 
 class _TracedSteps(CallSteps):
     is_traced = True
+    repeated_call: int | None = None
+    """The number of the ordinary call whose backward pass this is. The ranks compare it in place of the step."""
 
     def __init__(self, pipeline: Pipeline, state: State | None, given: RunOptions, caller: Caller) -> None:
         self.virtual = active_ranks.get()
@@ -118,6 +143,8 @@ class _TracedSteps(CallSteps):
         inputs = super().read(tree)
         for path in inputs.structure.dtensors:
             raise PipelineError(f"leaf {path!r}: a DTensor is not differentiable through a pipeline; pass .to_local()")
+        if not in_transform() and torch.is_grad_enabled():
+            _refuse_copies_without_history(inputs.stage_states)
         weight = self.weight
         if isinstance(weight, Tensor) and (
             weight.ndim or not inspect_values(torch.all, weight.isfinite() & (weight >= 0))
@@ -239,8 +266,10 @@ class _TracedSteps(CallSteps):
         pipeline = self.pipeline
         options: RunOptions = {"group": self.options.group, "missing": self.options.missing}
         caller = Caller("traced call", pipeline, dense_bytes=0, traced_pipeline=pipeline, variables=variables)
+        handshake = _Handshake(pipeline, error, is_backward=self.repeated_call is not None)
+        state = {"step": step if self.repeated_call is None else self.repeated_call}
         with suspend_transforms():
-            return engine.run(_Handshake(pipeline, error), tree, {"step": step}, options, caller)
+            return engine.run(handshake, tree, state, options, caller)
 
     def _select(self, skipped: Tensor, if_skipped: Any, otherwise: Any) -> tuple[Leaves, StageStates]:
         def select(one: Any, other: Any) -> Any:

@@ -27,7 +27,8 @@ from ptcollect.engine.simulation.speed import CodecSpeed, Speeds
 from ptcollect.engine.simulation.timeline import Span, Timeline
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.traced import has_tangent, strip_derivatives
+from ptcollect.foundation.leaves.history import refuse_backward_in_tree
+from ptcollect.foundation.leaves.traced import has_tangent, split_tensors, strip_derivatives
 from ptcollect.foundation.options import LossScale, Options, RunOptions
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
@@ -156,8 +157,21 @@ def simulate(
             raise ValueError(
                 "simulate: codec_speed only affects the simulated time, which requires a link; pass link=Link(...) too"
             )
-        return Simulation(**_run([_Rank(*each) for each in calls]))
-    return _run_on_link(pipeline, calls, link, codec_speed)
+        simulation = Simulation(**_run([_Rank(*each) for each in calls]))
+    else:
+        simulation = _run_on_link(pipeline, calls, link, codec_speed)
+    if torch.is_grad_enabled():
+        _refuse_derivatives(simulation.trees, (trees, params), weights)
+    return simulation
+
+
+def _refuse_derivatives(results: list[Any], inputs: Any, weights: Any) -> None:
+    """If autograd has computed one of the `inputs`, replace the `results` with ones whose backward pass raises."""
+    variables = [tensor for tensor in split_tensors(inputs)[0] if tensor.grad_fn is not None]
+    variables += [tensor for tensor in split_tensors(weights)[0] if tensor.requires_grad]
+    if variables:
+        reason = "backward has reached a result of simulate, which has no derivative; use pc.vmap, or detach its input"
+        results[:] = [refuse_backward_in_tree(tree, variables, reason) for tree in results]
 
 
 def _check_counts(trees: Any, axes: Mapping[str, int] | None, **lists: Sized | None) -> None:

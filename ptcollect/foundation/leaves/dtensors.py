@@ -6,7 +6,7 @@ import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -35,7 +35,10 @@ def local(leaf: Any) -> Tensor:
     if is_dtensor(leaf):
         with torch.no_grad():
             held = leaf.to_local()
-    return held.wait() if type(held).__name__ == "AsyncCollectiveTensor" else held  # type: ignore[no-any-return]
+    if type(held).__name__ != "AsyncCollectiveTensor":
+        return cast("Tensor", held)
+    keeps_history = held.requires_grad and torch.is_grad_enabled()
+    return cast("Tensor", held.clone() if keeps_history else held.wait())  # both wait, but `wait` also detaches
 
 
 def wrap_like_dtensor(held: Tensor, like: Any) -> Tensor:

@@ -13,9 +13,9 @@ _DETACHING = ("detach", "data", "grad", "_base")
 _WITH_TEMPLATE = ("to", "type_as", "view_as", "reshape_as", "expand_as")
 
 
-def select_arguments(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def _select_arguments(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the arguments whose derivative reaches the result of `function`, and not those that only give a form."""
-    name = function if isinstance(function, str) else getattr(function, "__name__", "")
+    name = getattr(function, "__name__", "")
     if name == "__get__":
         name = getattr(function.__self__, "__name__", "")
     if name in _DETACHING or name.endswith("_like") or name.startswith("new_"):
@@ -24,5 +24,5 @@ def select_arguments(function: Any, args: Sequence[Any], kwargs: Mapping[str, An
 
 
 def select_operands(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
-    """Return the tensors in `select_arguments`."""
-    return split_tensors(select_arguments(function, args, kwargs))[0]
+    """Return the tensors whose derivative reaches the result of `function`."""
+    return split_tensors(_select_arguments(function, args, kwargs))[0]

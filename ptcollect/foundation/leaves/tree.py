@@ -24,6 +24,7 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local, wrap_like_dtensor
 from ptcollect.foundation.leaves.modules import without_wrappers
+from ptcollect.foundation.torch_internals.func import is_zero_tensor
 from ptcollect.foundation.torch_internals.models import pytree_node
 
 Leaves: TypeAlias = "dict[str, Tensor]"
@@ -55,8 +56,8 @@ class Structure:
     """The original DTensor leaves, by path."""
     numbers: Mapping[str, Any] = field(default_factory=dict, compare=False)
     """The original Python number leaves, by path."""
-    other_types: frozenset[type] = field(default=frozenset(), compare=False)
-    """The original types of the leaves that were not plain tensors."""
+    subclasses: Mapping[str, Tensor] = field(default_factory=dict, compare=False)
+    """The original leaves whose class is a subclass of Tensor other than Parameter, DTensors included, by path."""
 
     def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
         """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
@@ -87,20 +88,22 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
     leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
     dtensors: Leaves = {}
     scalars: dict[str, Any] = {}
-    other_types = frozenset[type]()
+    subclasses: Leaves = {}
     for path, leaf in leaves.items():
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
             if _adopt_torch_node(type(leaf)):
                 return flatten(tree, sparse=sparse, numbers=numbers)
-            other_types |= {type(leaf)}
             if numbers and (number := _read_number(leaf)) is not None:
                 scalars[path] = number
                 leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
             elif not (sparse and getattr(leaf, "is_sparse", False)):
                 leaves[path] = _check_leaf(leaf, path)
+                subclasses[path] = leaf
             if is_dtensor(leaf):
                 dtensors[path] = leaf
-    return leaves, Structure(spec, paths, written, dtensors, scalars, other_types)
+    if any(map(is_zero_tensor, leaves.values())):  # autograd's own zeros have no memory
+        leaves |= {path: leaf.clone() for path, leaf in leaves.items() if is_zero_tensor(leaf)}
+    return leaves, Structure(spec, paths, written, dtensors, scalars, subclasses)
 
 
 def name_leaves(tree: Any) -> dict[str, Any]:
@@ -248,11 +251,11 @@ def _read_number(leaf: object) -> Real | bool | None:
 
 def _check_leaf(leaf: Any, path: str) -> Tensor:
     tensor: Tensor = leaf if type(leaf) in _PLAIN else _unwrap_subclass(leaf, path)
-    refuse_sparse(path, tensor)
     if tensor.is_quantized or tensor.is_nested:
         raise TypeError(
             f"leaf {path!r}: quantized and nested tensors cannot be averaged; call .dequantize() or .unbind() first"
         )
+    refuse_sparse(path, tensor)
     return tensor
 
 
@@ -273,6 +276,8 @@ def _unwrap_subclass(leaf: Any, path: str) -> Tensor:
         if path == ROOT:
             expected = "expected a torch.Tensor or a tree of them"
         raise TypeError(f"{expected}, got {type(leaf).__module__}.{kind}; {_suggest_tree(leaf, path)}")
+    if not is_dtensor(leaf) and any(base.__name__ == "DTensor" for base in type(leaf).__mro__):
+        raise TypeError(f"leaf {path!r} is a {kind}, a subclass of DTensor whose meaning is unknown; pass .to_local()")
     if is_dtensor(leaf) and any(placement.is_partial() for placement in leaf.placements):  # type: ignore[attr-defined]
         raise TypeError(
             f"leaf {path!r} is a DTensor with an unreduced Partial placement: {leaf.placements}; "  # type: ignore[attr-defined]

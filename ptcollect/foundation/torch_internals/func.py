@@ -51,21 +51,23 @@ def list_batch_levels(tensor: Tensor) -> set[int]:
     return {_functorch.maybe_get_level(layer) for layer in list_layers(tensor) if _functorch.is_batchedtensor(layer)}
 
 
-suspend_subclasses = torch._C.DisableTorchFunctionSubclass
-"""A context within which tensors of a subclass act as plain ones."""
+is_zero_tensor = Tensor._is_zerotensor
+"""Return whether a tensor is one of autograd's zeros, which have no memory."""
 
 
-def find_base(tensor: Tensor) -> Tensor | None:
-    """Return the tensor of which `tensor` is a view, if any."""
-    return tensor._base
-
-
-def in_custom_forward() -> bool:
-    """Return whether the ``forward`` of an autograd function is running. Unlike ``no_grad``, it disables tangents."""
-    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+def in_fake_mode() -> bool:
+    """Return whether new tensors are fake, as under ``torch.export``."""
+    return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
 
 
 class PlainSubclass(Tensor):
     """A subclass whose operations return plain tensors."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+
+def list_stored_tensors(tensor: Tensor) -> dict[str, Tensor]:
+    """Return the tensors that a wrapper such as a quantized weight consists of, by name; none for any other tensor."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return {}
+    return {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}

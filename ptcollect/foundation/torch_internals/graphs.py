@@ -56,12 +56,6 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
     return library
 
 
-def call_after_tracing(function: Callable[[torch.fx.GraphModule], None]) -> None:
-    """Pass the graph that `torch.compile` is tracing to `function` once it is complete, before a backend gets it."""
-    translator = _part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)()
-    translator.output.add_graph_finalizer(function)
-
-
 class PendingWrite(NamedTuple):
     """A write that the compiler has traced, and will apply only after the graph has run."""
 

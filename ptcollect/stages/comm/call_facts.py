@@ -88,8 +88,8 @@ class CallFacts:
     """Values that stages have measured for logging, by name; see `metrics`."""
     scheduled_codecs: list[str] = field(default_factory=list)
     """The codecs that schedules choose in this call; `Compress.sent` records them for the consistency check."""
-    learned_factors: list[str] = field(default_factory=list)
-    """The stages whose schedule has returned a tensor that requires grad."""
+    learned_factors: list[Tensor] = field(default_factory=list)
+    """The tensors with a derivative that schedules have returned."""
     halved: set[str] = field(default_factory=set)
     """The leaves that have passed through only one of `reduce_scatter` and `gather_shards`, for the metrics."""
 

@@ -1,17 +1,16 @@
-"""A derivative that a call drops raises in backward, and its results can be logged as detached tensors can."""
+"""Under plain autograd and without a flag, a call has the derivative of one process, or raises in backward."""
 
-import copy
 import gc
 import io
-import math
 import warnings
 import weakref
 
-import numpy as np
 import pytest
 import torch
+from optree import tree_leaves
 from torch.func import grad
 from torch.fx.experimental.proxy_tensor import make_fx
+from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support.ranks import on_ranks
@@ -50,40 +49,128 @@ class Double(torch.autograd.Function):
         return 2 * cotangent
 
 
+def halve(x):
+    return x / 2
+
+
+def through_shards(x):
+    own = pc.own_shard(pc.reduce_scatter()(x.expand(2)))
+    return pc.gather_shards()(pc.pad_shard(own, like=x.expand(2)))[0]
+
+
 ROUTES = {
     "call": MEAN,
     "start": lambda x: MEAN.start(x).wait()[0],
     "twice": lambda x: MEAN(MEAN(x)),
     "buffer": through_buffer,
-    "in place": lambda x: torch.zeros((), dtype=x.dtype).add_(MEAN(x)),
+    "in place": lambda x: MEAN(x).mul_(2).div_(2),
     "view": through_view,
-    "out": lambda x: torch.add(MEAN(x), 1, out=torch.zeros((), dtype=x.dtype)),
-    "function": lambda x: Double.apply(MEAN(x)),
+    "function": lambda x: Double.apply(MEAN(x)) / 2,
+    "as_tensor": lambda x: torch.as_tensor(MEAN(x), dtype=torch.complex128).real,
+    "vmap": lambda x: torch.vmap(halve)(MEAN(x).expand(2)).sum(),
+    "shards": through_shards,
     "gather": lambda x: pc.all_gather(x).mean(),
-    "concatenate": lambda x: pc.all_gather(MEAN(x).reshape(1), tiled=True).mean(),
-    "mean as weight": lambda x: MEAN(x.detach(), weight=MEAN(x)),
+    "concatenate": lambda x: pc.all_gather(x.reshape(1), tiled=True).mean(),
+    "shift": lambda x: (x + pc.ppermute(x, [(0, 1), (1, 0)])) / 2,
+    "buckets": lambda x: sum(pc.chain(pc.bucketize(), pc.ring_reduce())([x / 4, 1.5, x * 0.75])[::2]),
+    "donated": lambda x: MEAN(x * 1, donate=True),
+    "weight": lambda x: MEAN(x, weight=3),
+    "loss scale": lambda x: pc.chain(pc.scale(2.0), MEAN)(x * 2, loss_scale=4.0) / 4,
+    "user's map": lambda x: pc.chain(pc.stateless(torch.square), MEAN)(x.sqrt()),
+    "params": lambda x: pc.chain(pc.stateless(lambda g, params: g * params), MEAN)(torch.ones_like(x), params=x),
+    "one input from another": lambda x: sum(pc.chain(pc.scale(0.25), MEAN)([x, 3 * x])),
+    "subclass": lambda x: MEAN(x.as_subclass(Tagged)),
+    "checkpoint": lambda x: checkpoint(lambda y: MEAN(y).square().sqrt(), x, use_reentrant=False),
+}
+STATEFUL = pc.chain(pc.error_feedback(), pc.compress("int8"), MEAN)
+REFUSED = {
+    "has state": lambda x: STATEFUL.update(x, STATEFUL.init(x))[0],
     "simulate": lambda x: pc.simulate(MEAN, [x, x]).trees[0],
-    "weight": lambda x: MEAN(x.detach(), weight=x),
-    "clip": lambda x: pc.clip_by_global_norm(0.1)([x, x.detach()])[1],
-    "params": lambda x: pc.stateless(lambda g, params: g + params)(x.detach(), params=x),
-    "closure": lambda x: pc.chain(MEAN, pc.stateless(lambda g: g * x))(x.detach()),
-    "schedule": lambda x: pc.scale(lambda step: x / 2).update(x.detach(), {"step": 0})[0],
+    "captured": lambda x: pc.chain(MEAN, pc.stateless(lambda g: g * x))(x.detach()),
+    "state, which": lambda x: pc.scale(lambda step: x / 2).update(x.detach(), {"step": 0})[0],
+    "no derivative": pc.median_avg(),
+    "donate=True": lambda x: pc.chain(pc.scale(2.0), MEAN)(x * 1, donate=True),
+    "random numbers": pc.stateless(lambda g: g * torch.rand(())),
 }
 
 
+class Tagged(torch.Tensor):
+    pass
+
+
 @on_ranks(2)
-def test_a_mean_in_the_loss_raises_or_has_the_gradient_of_one_process(rank, n):
-    whole, own = make_weight(), make_weight()
+def test_a_mean_in_the_loss_has_the_gradient_of_one_process(rank, n):
+    whole = make_weight()
     normalize(DATA * whole, lambda x: x).backward()
-    for route in ROUTES.values():
-        with pytest.raises(pc.PipelineError, match="differentiable=True"):
+    for name, route in ROUTES.items():
+        own = make_weight()
+        normalize(DATA[rank] * own, route).backward()
+        (gradient,) = torch.autograd.grad(normalize(DATA[rank] * own, route), own)
+        torch.testing.assert_close(MEAN([own.grad, gradient]), [whole.grad] * 2, msg=name)
+
+
+@on_ranks(2)
+def test_a_call_without_a_derivative_raises_in_backward_and_names_the_cause(rank, n):
+    own = make_weight()
+    for cause, route in REFUSED.items():
+        with pytest.raises(pc.PipelineError, match=cause):
             normalize(DATA[rank] * own, route).backward()
-        with pytest.raises(pc.PipelineError, match="differentiable=True"):
+        with pytest.raises(pc.PipelineError, match=cause):
             torch.autograd.grad(normalize(DATA[rank] * own, route), own)
-    with pytest.raises(pc.PipelineError, match="differentiable=True"):
-        Double.apply(MEAN(own.sum())).backward()
-    (gradient,) = torch.autograd.grad(normalize(DATA[rank] * own, lambda x: MEAN(x, differentiable=True)), own)
-    torch.testing.assert_close(MEAN(gradient), whole.grad)
+
+
+@on_ranks(2)
+def test_weights_and_clipping_have_the_derivatives_of_their_formulas(rank, n):
+    def compute_loss(mean):
+        return (mean / mean.norm()).sin().sum()
+
+    weights = torch.tensor([2.0, 5.0], dtype=torch.float64, requires_grad=True)
+    data = DATA.clone().requires_grad_()
+    expected = torch.autograd.grad(n * compute_loss(weights @ data / weights.sum()), (weights, data))
+    clipped = pc.chain(MEAN, pc.clip_by_global_norm(1.0))(data[rank], weight=weights[rank])
+    for got, wanted in zip(torch.autograd.grad(clipped.sin().sum(), (weights, data)), expected, strict=True):
+        torch.testing.assert_close(got[rank], wanted[rank])
+
+
+@on_ranks(2)
+def test_collectives_other_than_a_mean_differentiate_a_bare_parameter(rank, n):
+    routes = [
+        lambda x: pc.ppermute(x, [(0, 1), (1, 0)]),
+        lambda x: pc.all_gather(x)[1 - rank],
+        lambda x: pc.all_gather(x, tiled=True).view(2, 2)[1 - rank],
+    ]
+    for route in routes:
+        weight = make_weight()
+        (route(weight) * DATA[rank]).sum().backward()
+        assert torch.equal(weight.grad, DATA[1 - rank])
+    weight = make_weight()
+    (pc.all_to_all(weight, 0, 0) * DATA[rank]).sum().backward()
+    assert torch.equal(weight.grad, DATA[:, rank])
+
+
+@on_ranks(2)
+def test_a_rank_without_a_history_logs_beside_one_with_it_and_later_passes_still_match(rank, n):
+    weight = make_weight()
+    loss = weight.sum() if rank == 0 else torch.tensor(0.0, dtype=torch.float64)
+    assert MEAN(loss).item() == pytest.approx(0.15)
+    MEAN(weight * DATA[rank]).sum().backward()
+    assert torch.equal(weight.grad, DATA[rank])
+
+
+@on_ranks(2)
+def test_a_leaf_with_a_history_on_one_rank_only_raises_instead_of_losing_a_gradient(rank, n):
+    weight = make_weight()
+    first, second = MEAN([weight * 2, weight * 3 if rank == 0 else DATA[1]])
+    with pytest.raises(pc.TreeMismatchError, match="pass differentiable=True"):
+        (first * second).sum().backward()
+
+
+@on_ranks(2)
+def test_a_result_that_only_some_ranks_use_is_named_as_the_cause(rank, n):
+    weight = make_weight()
+    results = [pc.ppermute(weight, [(0, 1)]), pc.ppermute(weight, [(1, 0)])]
+    with pytest.raises(pc.TreeMismatchError, match="result is unused"):
+        results[rank].sum().backward()
 
 
 @pytest.mark.parametrize(
@@ -111,57 +198,53 @@ def test_the_mean_of_a_parameter_is_a_constant():
     assert not MEAN(make_weight()).requires_grad
 
 
-def test_a_logged_loss_acts_as_a_detached_tensor():
+def test_a_logged_mean_acts_as_its_loss_does():
     weight = make_weight()
     loss = weight.square().sum()
     logged, value = MEAN({"loss": loss})["loss"], loss.item()
-    history, total, file = torch.zeros(2, dtype=torch.float64), torch.zeros((), dtype=torch.float64), io.BytesIO()
-    history[1] = logged
-    total += logged
+    assert type(logged) is torch.Tensor
+    file = io.BytesIO()
     torch.save(logged, file)
     file.seek(0)
-    copies = [logged.cpu().numpy(), np.mean([logged, logged]), torch.stack([logged]).mean().numpy(), history.numpy()[1]]
-    copies += [
-        total.numpy(),
-        float(logged),
-        copy.deepcopy(logged),
-        torch.load(file),
-        torch.stack([logged]).max(0).values,
-    ]
-    assert [float(each) for each in copies] == [value] * len(copies)
-    assert math.exp(logged) == pytest.approx(logged.exp().item())
-    assert (repr(logged), f"{logged:.2f}") == (repr(loss.detach()), "0.29")
+    copies = [logged, torch.load(file), pc.all_reduce("max")(loss), logged.detach().numpy()]
+    assert [each.item() for each in copies] == [value] * len(copies)
+    assert f"{logged:.2f}" == "0.29"
     loss.backward()
     assert torch.equal(weight.grad, 2 * weight.detach())
 
 
-def test_logged_losses_keep_no_graph():
-    weight, running = make_weight(), 0.0
-    for _ in range(3):
-        activation = DATA.clone()
-        running = 0.9 * running + 0.1 * MEAN((activation * weight).sum())
+@pytest.mark.parametrize("pipeline", [MEAN, pc.chain(pc.stateless(torch.sin), MEAN), STATEFUL], ids=repr)
+def test_a_dropped_result_frees_its_graph_at_once_and_the_state_holds_none(pipeline):
+    weight, activation = make_weight(), DATA.clone()
     saved = weakref.ref(activation)
-    del activation
-    gc.collect()
-    assert saved() is None
-    assert not running.requires_grad
+    gc.disable()
+    try:
+        result, state = pipeline.update((activation * weight).sum(), pipeline.init(weight.sum()))
+        del activation
+        assert saved() is not None
+        del result
+        assert saved() is None
+    finally:
+        gc.enable()
+    assert not any(leaf.requires_grad for leaf in tree_leaves(state) if torch.is_tensor(leaf))
 
 
-def test_a_mean_can_be_updated_in_place_and_become_a_variable():
-    weight = make_weight()
-    means = MEAN(weight * 2)
-    first, _ = means.unbind()
-    first += 1
-    assert torch.vmap(lambda row: row * means)(DATA).tolist() == [[2, -0.8], [6, -2]]
-    means.requires_grad_().square().sum().backward()
-    assert means.grad.tolist() == [4, -0.8]
-
-
-def test_a_state_that_copies_computed_weights_raises_in_backward():
+def test_a_differentiable_call_refuses_a_state_that_has_dropped_the_history_of_its_weights():
     sync, weight = pc.chain(pc.diloco(1), MEAN), make_weight()
-    result, _ = sync.update(weight * 3, sync.init(weight * 2), differentiable=True)
-    with pytest.raises(pc.PipelineError, match="differentiable=True"):
-        result.sum().backward()
+    with pytest.raises(pc.PipelineError, match="differentiable=True to init"):
+        sync.update(weight * 3, sync.init(weight * 2), differentiable=True)
+    result, _ = sync.update(weight * 3, sync.init(weight * 2, differentiable=False), differentiable=True)
+    assert result.requires_grad
+
+
+def test_a_captured_variable_is_found_in_every_call_whose_input_has_a_history():
+    rate = torch.tensor(2.0)
+    sync = pc.stateless(lambda g: g * rate)
+    for _ in range(4):
+        sync(make_weight() * 2).sum().backward()
+    rate.requires_grad_()
+    with pytest.raises(pc.PipelineError, match="captured"):
+        sync(make_weight() * 2).sum().backward()
 
 
 def test_simulate_raises_under_a_derivative():
@@ -222,34 +305,21 @@ def compile_function(function, **options):
     return torch.compile(function, backend="aot_eager", **options)
 
 
-@pytest.mark.parametrize("fullgraph", [False, True])
-def test_compiled_code_logs_a_loss_and_refuses_a_mean_in_it(fullgraph):
-    def compute_losses(weight):
-        loss = (DATA * weight).sum()
-        return loss, 2 * MEAN(loss)
-
-    weight = make_weight()
-    loss, logged = compile_function(compute_losses, fullgraph=fullgraph)(weight)
-    loss.backward()
-    assert logged.item() == 2 * loss.item()
-    assert weight.grad.tolist() == [4, 7]
-    with pytest.raises(pc.PipelineError, match="differentiable=True"):
-        compile_function(lambda w: normalize(DATA * w, MEAN), fullgraph=fullgraph)(weight).backward()
-
-
-def test_a_running_mean_in_a_buffer_is_a_constant_once_it_is_loaded():
-    weight, norm = make_weight(), torch.nn.BatchNorm1d(2).double()
-    saved = copy.deepcopy(norm.state_dict())
-    norm.running_var.lerp_(MEAN(weight.square()), 0.1)
-    norm.load_state_dict(saved)
-    (weight / norm.running_var).sum().backward()
-    assert weight.grad.tolist() == [1, 1]
+def test_compiled_code_has_the_derivative_or_refuses_the_graph():
+    whole, weight = make_weight(), make_weight()
+    normalize(DATA * whole, lambda x: x).backward()
+    compile_function(lambda w: normalize(DATA * w, MEAN))(weight).backward()
+    torch.testing.assert_close(weight.grad, whole.grad)
+    halves = pc.gather_shards()
+    for function in (lambda w: MEAN(w.sum()), lambda w: halves(w) + 1):
+        with pytest.raises(pc.PipelineError, match="detach the input"):
+            compile_function(function, fullgraph=True)(weight)
 
 
 def test_one_graph_keeps_a_running_total_of_the_loss():
     def step(weight, total):
         loss = (DATA * weight).sum()
-        return loss, total + MEAN(loss)
+        return loss, total + MEAN(loss.detach())
 
     compiled, weight, total = compile_function(step, fullgraph=True), make_weight(), torch.zeros((), dtype=DATA.dtype)
     for _ in range(3):

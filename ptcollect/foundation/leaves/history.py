@@ -1,0 +1,61 @@
+"""Finds the leaves that autograd has computed, and gives the results of a call a node in its graph."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NoReturn
+
+import optree
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.tree import NAMESPACE, Leaves, name_leaves
+
+copies_without_history: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # torch's is untyped
+"""The tensors of states that `init` has copied from computed weights, without being told about their derivative."""
+
+
+def select_variables(leaves: Mapping[str, Any]) -> Leaves:
+    """Return the `leaves` that require grad."""
+    return {path: leaf for path, leaf in leaves.items() if isinstance(leaf, Tensor) and leaf.requires_grad}
+
+
+def select_computed(leaves: Mapping[str, Any]) -> Leaves:
+    """Return the `leaves` that autograd has computed. A bare parameter is not among them."""
+    return {path: leaf for path, leaf in leaves.items() if isinstance(leaf, Tensor) and leaf.grad_fn is not None}
+
+
+def select_differentiable(leaves: Mapping[str, Any]) -> Leaves:
+    """Return the `leaves` whose dtype can have a derivative."""
+    return {path: leaf for path, leaf in leaves.items() if isinstance(leaf, Tensor) and has_fractions(leaf)}
+
+
+def replace_leaves(tree: Any, leaves: Mapping[str, Any]) -> Any:
+    """Return a tree like `tree` with the `leaves`, which have all paths of ``name_leaves(tree)``, in that order."""
+    return optree.tree_structure(tree, namespace=NAMESPACE).unflatten(leaves.values())
+
+
+def refuse_backward(results: Leaves, inputs: Iterable[Tensor], reason: str) -> Leaves:
+    """Return aliases of `results` that depend on `inputs`, and whose backward pass raises `reason`."""
+    aliases = _NoDerivative.apply(reason, results, *inputs)  # type: ignore[no-untyped-call]
+    return dict(zip(results, aliases, strict=True))
+
+
+def refuse_backward_in_tree(tree: Any, inputs: Iterable[Tensor], reason: str) -> Any:
+    """Apply `refuse_backward` to all floating-point leaves of `tree`."""
+    leaves = name_leaves(tree)
+    return replace_leaves(tree, leaves | refuse_backward(select_differentiable(leaves), inputs, reason))
+
+
+class _NoDerivative(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, reason: str, results: Leaves, *inputs: Tensor) -> tuple[Tensor, ...]:
+        ctx.reason = reason
+        return tuple([result.detach() for result in results.values()])
+
+    @staticmethod
+    def backward(ctx: Any, *cotangents: Tensor) -> NoReturn:
+        raise PipelineError(ctx.reason)
