@@ -242,7 +242,7 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
                 os.environ["GLOO_SOCKET_IFNAME"] = name
         function, random_state, default_dtype, has_grad = pickle.loads(job) if isinstance(job, bytes) else job
         torch.set_rng_state(random_state)
-        torch.set_default_dtype(default_dtype)  # type: ignore[no-untyped-call]
+        torch.set_default_dtype(default_dtype)
         torch.set_grad_enabled(has_grad)
         # Not a file:// URL, because torch does not decode the characters that a URL escapes.
         file_store = dist.FileStore(os.fsencode(store), ranks)  # type: ignore[attr-defined, arg-type]

@@ -14,7 +14,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.tree import NAMESPACE, Leaves, name_leaves
 
-copies_without_history: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # torch's is untyped
+copies_without_history: Any = WeakIdKeyDictionary()
 """The tensors of states that `init` has copied from computed weights, without being told about their derivative."""
 
 

@@ -35,7 +35,7 @@ def test_lengths_may_differ_by_rank_leaf_and_call(rank, n):
         expected = [torch.cat(column) for column in zip(*trees, strict=True)]
         gathered = pc.all_gather({"leaves": trees[rank], "none": None}, tiled=True)
         torch.testing.assert_close(gathered, {"leaves": expected, "none": None}, rtol=0, atol=0)
-    assert not pc.all_gather(torch.nn.Parameter(make_rows(rank, rank)), tiled=True).requires_grad
+    assert not pc.all_gather(torch.nn.Parameter(make_rows(rank, rank)), tiled=True, differentiable=False).requires_grad
 
 
 def compute_loss(rows, rank):

@@ -98,8 +98,8 @@ def test_derivatives_are_those_of_indexing(rank, n, name):
     (move(own * own, differentiable=True).sin() * weights[rank]).sum().backward()
     torch.testing.assert_close(own.grad, expected[rank])
     torch.testing.assert_close(torch.vmap(move)(torch.stack([rows[rank]] * 2))[1], oracle(rows)[rank])
-    with pytest.raises(pc.PipelineError, match="differentiable=True"):
-        move(own * own).sum().backward()
+    (without_flag,) = torch.autograd.grad((move(own * own).sin() * weights[rank]).sum(), own)
+    torch.testing.assert_close(without_flag, expected[rank])
 
 
 @on_ranks(3, name=list(MOVES), codec=["bf16", "sqrt8", "int4"])
