@@ -25,6 +25,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.distributed.nn.functional as differentiable
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -175,6 +176,32 @@ def build_logged_loss() -> Runs:
     return {"all_reduce": average_loss, "average": lambda: AVERAGE(loss).item()}
 
 
+def build_derivatives(theirs: Callable[[Tensor], Tensor], ours: Callable[[Tensor], Tensor], numel: int) -> Runs:
+    """Return a forward and a backward pass through torch's differentiable collective, and through ours."""
+    weight = torch.randn(numel, requires_grad=True)
+
+    def differentiate(collective: Callable[[Tensor], Tensor]) -> None:
+        torch.autograd.grad(collective(2 * weight).sum(), weight)
+
+    return {"torch": partial(differentiate, theirs), "no flag": partial(differentiate, ours)}
+
+
+def list_derivatives(size: str, numel: int) -> Groups:
+    def average(x: Tensor) -> Tensor:
+        return differentiable.all_reduce(x) / RANKS
+
+    def gather(x: Tensor) -> Tensor:
+        return torch.stack(differentiable.all_gather(x))
+
+    yield f"derivative of a mean, {size}", partial(build_derivatives, average, AVERAGE, numel)
+    yield f"derivative of a gather, {size}", partial(build_derivatives, gather, pc.all_gather, numel)
+
+
+def build_narrow_calls() -> Runs:
+    x = torch.randn(25_000_000)
+    return {name: partial(pc.parse(name), x) for name in ("sqrt4", "sqrt5", "sqrt8") if hasattr(pc.codecs, name)}
+
+
 def list_calls() -> Groups:
     loss, scalars = {"loss": 1.0}, make_leaves(10, lambda: torch.tensor(1.0))
     yield "one float", pair("all_reduce", partial(average_numbers, loss), "average", partial(AVERAGE, loss))
@@ -182,11 +209,14 @@ def list_calls() -> Groups:
     yield "a loss with a history", build_logged_loss
     for size, numel in (("40 KB", 10_000), ("40 MB", 10_000_000)):
         yield from list_moves(size, torch.randn(numel))
+        if not AVERAGE(torch.ones((), requires_grad=True) * 2).is_leaf:  # releases up to 0.14 need a flag
+            yield from list_derivatives(size, numel)
         yield f"integers, {size}", partial(build_counts, numel // 2)
         yield f"weight decay, {size}", partial(build_decay, 10, numel // 10)
     yield "40 KB", partial(build_calls, 1, lambda: torch.randn(10_000))
     yield "10 x 4 KB", partial(build_calls, 10, lambda: torch.randn(32, 32))
     yield "1 MB", partial(build_calls, 1, lambda: torch.randn(250_000))
+    yield "100 MB, against sqrt4", build_narrow_calls
     yield "400 x 24 KB", partial(build_calls, 400, lambda: torch.randn(8, 768))
     yield "400 x 12 KB, bf16", partial(build_calls, 400, lambda: torch.randn(8, 768).bfloat16())
     yield "400 x 24 KB, transposed", partial(build_calls, 400, lambda: torch.randn(8, 768).T)
