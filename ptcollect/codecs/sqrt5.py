@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -22,8 +22,8 @@ def sqrt5(block: int = 32, *, seed: int | None = None) -> Codec:
     """5.5 bits per element, rounded without bias as by `sqrt4`, with codes from -16 to 15 and half of its error.
 
     It sends 0.34 of the bytes of bfloat16. Zeros stay zero. A block with only one nonzero magnitude, such as a
-    scalar's, is rounded to the nearest level, which is within 1.1 %. Weights, and other values that are copied from
-    rank to rank, are sent as by `sqrt8` with its default block: a 16-bit header is too coarse for them.
+    scalar's, is rounded to the nearest level, which is within 1.1 %. A 16-bit header is too coarse for weights and
+    broadcasts. They are sent as by ``sqrt8(block)``, in 9 bits by default, so ``"sqrt8"`` sends less for them.
 
     The short name ``"sqrt5"`` has no `error_feedback`, and therefore no state. It is the next step after ``"sqrt8"``
     if the link still limits the step.
@@ -83,23 +83,17 @@ class _Sqrt5(NarrowDithered):
         return Format(Kind.SQRT5, self._group, self.block, salt=self._salt)
 
     def _adapt(self, *, to_weights: bool) -> Codec:
-        return get_variant(_build_for_weights, self.block, self.seed) if to_weights and self.is_builtin else self
+        return get_variant(_Sqrt5ForWeights, self.block, self.seed) if to_weights and self.is_builtin else self
 
 
-@dataclass(frozen=True, repr=False)
 class _Sqrt5ForWeights(_NearestSqrt8):
     """The variant of sqrt5 for weights, which is that of sqrt8.
 
     The tops of sqrt5 are further apart than its highest levels. So under nearest rounding, a decoded block would get
-    another top, and weights would drift.
+    another top, and weights would drift. The block size stays, because the leaves are padded to it.
     """
 
     name = "sqrt8"
-    gradient_block: int = field(default=32, repr=False)
 
     def _adapt(self, *, to_weights: bool) -> Codec:
-        return self if to_weights else get_variant(_Sqrt5, self.gradient_block, self.seed)
-
-
-def _build_for_weights(block: int, seed: int) -> _Sqrt5ForWeights:
-    return _Sqrt5ForWeights(seed=seed, gradient_block=block)
+        return self if to_weights else get_variant(_Sqrt5, self.block, self.seed)

@@ -59,9 +59,8 @@ def test_the_short_name_has_half_the_error_of_sqrt4_and_no_state(nodes, backend)
 
 def test_weights_are_sent_as_by_sqrt8():
     weights = [0.02 * draw_values("normal", 4096, rank) for rank in range(3)]
-    five, eight = (
-        pc.simulate(pc.chain(pc.local_sgd(1), pc.compress(name), pc.average()), weights) for name in ("sqrt5", "sqrt8")
-    )
+    codecs = pc.codecs.sqrt5(), pc.codecs.sqrt8(32)
+    five, eight = (pc.simulate(pc.chain(pc.local_sgd(1), pc.compress(name), pc.average()), weights) for name in codecs)
     assert torch.equal(five.trees[0], eight.trees[0])
     assert five.bytes == eight.bytes
 
@@ -72,3 +71,16 @@ def test_rows_with_an_odd_number_of_short_blocks_keep_their_headers_aligned(node
         grads = [draw_values("normal", numel, rank) for rank in range(4)]
         mean = torch.stack(grads).double().mean(0)
         assert pc.simulate("sqrt5", grads, nodes=nodes, backend="nccl").trees[0].dist(mean) < 0.15 * mean.norm()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'chain(bucketize(), compress("sqrt5"), broadcast())',
+        'chain(local_sgd(1), bucketize(), shard(), compress("sqrt5"), average())',
+    ],
+)
+def test_small_weights_share_no_block_with_large_ones(text):
+    leaves = [(1e-4 if index % 2 else 100) * draw_values("normal", 96, index) for index in range(8)]
+    results = pc.simulate(pc.parse(text), [leaves] * 4, nodes=2).trees[0]
+    assert all(result.dist(leaf) < 0.02 * leaf.norm() for result, leaf in zip(results, leaves, strict=True))
