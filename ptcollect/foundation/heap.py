@@ -30,6 +30,9 @@ def find_instances(*bases: type, at_least: int = 0) -> list[Any]:
 def _list_locals() -> list[Any]:
     values: list[Any] = []
     for frame, _ in (each for top in sys._current_frames().values() for each in traceback.walk_stack(top)):
+        # The search's own variables would form a cycle, which keeps the caller's tensors until the next collection.
+        if frame.f_globals is globals():
+            continue
         names = frame.f_locals
         values += names.values()
         # Before Python 3.13, a function's frame keeps this copy, and with it the variables that it later deletes.

@@ -1,7 +1,9 @@
 """Tests the search of the heap for objects that the user did not pass to ptcollect."""
 
+import gc
 import sys
 import threading
+import weakref
 
 from ptcollect.foundation.heap import find_instances
 
@@ -53,3 +55,17 @@ def test_a_search_does_not_break_a_tuple_that_another_thread_is_building():
     finally:
         sys.setprofile(None)
     assert results == [tuple(range(100))]
+
+
+def test_a_search_of_frozen_objects_keeps_no_variable_of_its_caller_alive():
+    frozen, variable = Base(), Left()
+    reference = weakref.ref(variable)
+    gc.freeze()
+    gc.disable()
+    try:
+        assert id(frozen) in map(id, find_instances(Base, at_least=2))
+        del variable
+        assert reference() is None
+    finally:
+        gc.enable()
+        gc.unfreeze()
