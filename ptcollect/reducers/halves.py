@@ -95,6 +95,7 @@ class _Half(Pipeline):
     same_peers = "on_one_node"
     result = "other"
     engine_hints = EngineHints(takes_scaled=True, takes_large_buckets=True)
+    _differentiates_parameters = True
     _only_copies = False
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:

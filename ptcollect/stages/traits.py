@@ -75,6 +75,11 @@ class Traits(Generic[P]):
         return any(stage.may_hide_nonfinite for stage in self._pipeline.all_stages())
 
     @cached_property
+    def differentiates_parameters(self) -> bool:
+        """Whether the result for a bare parameter has a derivative by default."""
+        return any(stage._differentiates_parameters for stage in self._pipeline.all_stages())
+
+    @cached_property
     def calls_user_code(self) -> bool:
         """Whether a call runs a function of the user's, which may read tensors beside its arguments."""
         return self.has_custom_code or any(stage._has_schedule for stage in self._pipeline.all_stages())

@@ -79,7 +79,7 @@ class Caller(NamedTuple):
     traced_pipeline: Pipeline | None = None
     """Set where the call is only the consistency check for a traced call of this pipeline."""
     variables: frozenset[str] = frozenset()
-    """The leaves of that traced call that may have a derivative on this rank."""
+    """The leaves of that call, or of a direct one, that may have a derivative on this rank."""
 
 
 AUXILIARY = Caller()
@@ -94,6 +94,8 @@ class Record(NamedTuple):
     options: Options
     number: int
     """See `Endpoint.direct_calls`."""
+    variables: frozenset[str]
+    """The leaves that have a history on any rank, or only on this one if the call was not compared."""
 
 
 class Outcome(NamedTuple):
@@ -106,4 +108,4 @@ class Outcome(NamedTuple):
     variables: frozenset[str] = frozenset()
     """The leaves that are among `Caller.variables` on any rank."""
     record: Record | None = None
-    """Set if autograd is recording, the caller has not passed ``differentiable=``, and an input requires grad."""
+    """Set if autograd is recording, the caller has not passed ``differentiable=``, and some rank has a history."""

@@ -70,8 +70,7 @@ class Description:
 
 BACKWARD_ROLE = "the backward pass of "
 BACKWARD_ADVICE = (
-    "every rank's loss must depend on the same calls. Where a result is unused, add 0 * result.sum() to the loss, and "
-    "where an input has no history, pass differentiable=True on all ranks"
+    "every rank's loss must depend on the same calls. Where a result is unused, add 0 * result.sum() to the loss"
 )
 
 

@@ -43,7 +43,8 @@ from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, is_capture_error
 from ptcollect.foundation.leaves.dtensors import is_dtensor, list_shard_dims, shard_of
 from ptcollect.foundation.leaves.events import is_capturing
-from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, refuse_empty
+from ptcollect.foundation.leaves.history import select_computed, select_variables
+from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, name_leaves, refuse_empty
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.checkpoint import has_per_rank_entries
 from ptcollect.foundation.state.fit import carry_over_absent_leaves
@@ -96,8 +97,6 @@ class CallSteps:
 
     is_traced = False
     """Whether autograd or `vmap` follows the call."""
-    may_have_history = False
-    """Whether `read` has found an input that may give the results a history."""
     counters: Mapping[str, torch.dtype] = {}
     """The integer leaves whose means are floats, with the dtypes of their means."""
 
@@ -182,14 +181,25 @@ class CallSteps:
         refuse_empty(structure)
         if structure.numbers:
             leaves |= convert_integers(self.pipeline, structure.numbers, self.size)
-        if self.options.differentiable is None and not is_from_model:  # sync_grads keeps the graph of .grad
+        if self.options.differentiable is None and self.caller.is_direct:
             tensors = *leaves.values(), *structure.subclasses.values()
             has_other_inputs = self.options.weight_variable is not None or self.options.params is not None
-            self.may_have_history = has_other_inputs or any(map(_requires_grad, tensors))
+            may_have_history = has_other_inputs or any(map(_requires_grad, tensors))
+            if may_have_history:
+                self.caller = self.caller._replace(variables=self._find_variables_of_call(leaves, structure))
         needs_memory = self.size > 1 and not (self.is_local_step or self.pipeline._compares_only)
         if structure.subclasses and needs_memory:
             leaves |= read_wrappers(leaves, structure.subclasses)
         return leaves, structure
+
+    def _find_variables_of_call(self, leaves: Leaves, structure: Structure) -> frozenset[str]:
+        """Return the leaves whose results depend on a history here. The peers' results then get one too."""
+        if self.options.weight_variable is not None:
+            return frozenset(leaves)
+        if self.options.params is not None and select_computed(name_leaves(self.options.params)):
+            return frozenset(leaves)
+        select = select_variables if self.pipeline._traits.differentiates_parameters else select_computed
+        return frozenset(select(leaves | dict(structure.subclasses)))
 
     def _build_context(self, step: int, structure: Structure) -> Context:
         pipeline, endpoint, stage_options = self.pipeline, self.endpoint, self.caller.stage_options
@@ -414,9 +424,9 @@ class CallSteps:
             leaves = restore_numbers(leaves, inputs.structure.numbers)
         tree = inputs.structure.unflatten(leaves)
         record = None
-        has_learned_factors = bool(outputs.context.call.learned_factors) and self.options.differentiable is None
-        if self.may_have_history or has_learned_factors:
-            record = Record(outputs.context, self.options, self.endpoint.direct_calls)
+        has_history = bool(inputs.variables or outputs.context.call.learned_factors)
+        if has_history and self.options.differentiable is None and self.caller.is_direct:
+            record = Record(outputs.context, self.options, self.endpoint.direct_calls, inputs.variables)
         state = self._build_state(inputs, outputs) if self.pipeline.stateful else {}
         return Outcome(tree, state, writes, inputs.variables, record)
 

@@ -33,6 +33,17 @@ def open_wrappers(tensors: Leaves) -> Leaves:
     return opened
 
 
+def refuse_quantized(tensors: Leaves) -> None:
+    """Raise a TypeError for a quantized weight. Each rank would round a result in its own way when it is written."""
+    for name, tensor in tensors.items():
+        is_wrapper = type(tensor) is not Tensor and not is_dtensor(tensor)
+        if is_wrapper and any(part.dtype != tensor.dtype for part in list_stored_tensors(tensor).values()):
+            raise TypeError(
+                f"parameter {name!r} is a {type(tensor).__name__}, which cannot hold a mean exactly, so the replicas "
+                "would differ; synchronize the gradients instead, or copy the weights with broadcast()"
+            )
+
+
 def _read_values(leaf: Tensor, path: str) -> Tensor:
     problem = f"leaf {path!r}: expected a tensor with memory, got a {type(leaf).__name__}"
     fix = "convert it to a plain tensor first, for example with .dequantize() or .to_local()"

@@ -134,6 +134,7 @@ class StackRanks(Pipeline):
     name = "all_gather"
     sends = True
     selects = True
+    _differentiates_parameters = True
     leafwise = True
 
     axis: str | None = None

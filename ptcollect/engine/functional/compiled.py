@@ -23,7 +23,6 @@ from ptcollect.engine.call.counters import INTEGERS, find_counters
 from ptcollect.engine.distributed import engine
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional.captures import end_watch, start_watch
-from ptcollect.engine.functional.derivatives import differentiates_parameters
 from ptcollect.engine.functional.stale_captures import explain_stale_capture
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor
@@ -97,7 +96,7 @@ def record(
 @graphs.run_at_trace_time
 def _takes_parameters(pipeline: Pipeline, guarded_id: int) -> bool:
     is_initialized = bool(vars(pipeline))  # `_register` refuses one that the traced code has built
-    return is_initialized and differentiates_parameters(pipeline)
+    return is_initialized and pipeline._traits.differentiates_parameters
 
 
 def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any], takes_parameters: bool) -> str:

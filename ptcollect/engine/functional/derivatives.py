@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import torch
@@ -16,13 +17,13 @@ from torch import Tensor
 
 from ptcollect.engine.call.caller import FOR_USER, Outcome, Record
 from ptcollect.engine.functional import traced
-from ptcollect.engine.functional.all_gather import StackRanks
 from ptcollect.engine.functional.collective import StateLayout, TracedCall, linearize, run_collective
-from ptcollect.engine.functional.moves import Move
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtypes import wide_dtype
+from ptcollect.foundation.leaves.dtypes import has_fractions, wide_dtype
 from ptcollect.foundation.leaves.history import (
+    begin_node,
+    read_cotangents,
     refuse_backward,
     replace_leaves,
     select_computed,
@@ -33,7 +34,6 @@ from ptcollect.foundation.leaves.traced import Rebuild, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves, name_leaves
 from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.layout import State
-from ptcollect.reducers.halves import GatherRows, ScatterRows
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.wire import Wire
 from ptcollect.stages.params import add_params
@@ -48,8 +48,6 @@ class _Kind(NamedTuple):
 
     is_linear: bool
     is_leafwise: bool
-    takes_parameters: bool
-    """Whether it differentiates bare parameters. A mean does not, because that is how weights are averaged."""
 
 
 def attach_derivative(
@@ -60,19 +58,16 @@ def attach_derivative(
     `captured` are the tensors with a derivative that the user's code has read beside its arguments.
     """
     record, kind = outcome.record, _classify(pipeline)
-    inputs = name_leaves(tree)
-    variables = select_variables(inputs) if kind.takes_parameters else select_computed(inputs)
-    others = [*captured, *_list_other_sources(record)]
-    if not (variables or others):
-        return outcome.tree
-
     leaves = name_leaves(outcome.tree)
     results = select_differentiable(leaves)
-    if kind.is_leafwise and not others:
+    if record is not None:
+        tree = _add_placeholders(tree, results, record)
+    variables = select_variables(name_leaves(tree))
+    others = [*captured, *_list_other_sources(record)]
+    if record is not None and kind.is_leafwise and not others:  # otherwise every result depends on every input
+        variables = {path: leaf for path, leaf in variables.items() if path in record.variables}
         results = {path: results[path] for path in variables if path in results}
-    else:  # every result depends on every input
-        variables = select_variables(inputs)
-    if not results:
+    if not results or not (variables or others):
         return outcome.tree
 
     if record is None or captured:
@@ -92,17 +87,25 @@ def attach_derivative(
     return replace_leaves(outcome.tree, leaves | results)
 
 
-def differentiates_parameters(pipeline: Pipeline) -> bool:
-    """Return whether the result of `pipeline` for a bare parameter has a derivative."""
-    senders = [stage for stage in pipeline.all_stages() if stage.sends]
-    return any(isinstance(stage, (StackRanks, Move, ScatterRows, GatherRows)) for stage in senders)
+def _add_placeholders(tree: Any, results: Leaves, record: Record) -> Any:
+    """Return `tree` with a variable for each leaf that has a history only on a peer, which needs its cotangent."""
+    inputs = name_leaves(tree)
+    placeholders = {}
+    for path in (record.variables & results.keys()) - select_variables(inputs).keys():
+        leaf = inputs[path] if isinstance(inputs.get(path), Tensor) else torch.zeros_like(results[path])
+        if has_fractions(leaf):
+            placeholders[path] = leaf.detach().clone().requires_grad_()
+    structure = record.context.structure
+    if not placeholders or structure is None or structure.dtensors:
+        return tree
+    return structure.unflatten(inputs | placeholders)
 
 
 def _classify(pipeline: Pipeline) -> _Kind:
     kind: _Kind | None = pipeline._traits.derivative_kind
     if kind is None:
         is_leafwise = not pipeline._reads_params and all(stage.leafwise for stage in pipeline.all_stages())
-        kind = _Kind(_is_linear(pipeline), is_leafwise, differentiates_parameters(pipeline))
+        kind = _Kind(_is_linear(pipeline), is_leafwise)
         pipeline._traits.derivative_kind = kind
     return kind
 
@@ -146,12 +149,15 @@ class _Transposed(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, pipeline: Pipeline, record: Record, results: Leaves, *inputs: Tensor) -> tuple[Tensor, ...]:
         ctx.pipeline, ctx.record, ctx.paths = pipeline, record, tuple(results)
-        return tuple([result.detach() for result in results.values()])
+        return begin_node(ctx, results)
 
     @staticmethod
     @eager
-    def backward(ctx: Any, *cotangents: Tensor) -> tuple[Tensor | None, ...]:
-        # Only the leaves with a history on this rank are sent. If a peer has others, the consistency check raises.
+    def backward(ctx: Any, *given: Tensor | None) -> tuple[Tensor | None, ...]:
+        cotangents = read_cotangents(ctx, given)
+        if not cotangents:
+            return (None,) * len(ctx.needs_input_grad)
+        # Only the leaves with a history are sent. If a peer has others, the consistency check raises.
         operation = _describe_call(ctx.pipeline, ctx.record).differentiate("backward", ctx.paths)
         return None, None, None, *run_collective(operation, None, [each.contiguous() for each in cotangents])
 
@@ -164,7 +170,8 @@ def _describe_call(pipeline: Pipeline, record: Record) -> TracedCall:
             wire = stage.inside(context.replace(wire=wire)).wire
     sizes = {name: Axis(0, axis.size) for name, axis in context.axes.items()}
     plain = Context(sizes, 0, context.structure, wire, call=context.call)
-    return TracedCall(pipeline, (), plain, {"group": record.options.group}, record.number, StateLayout())
+    # Traced calls have their own count. The sign keeps their backward passes from being taken for this one.
+    return TracedCall(pipeline, (), plain, {"group": record.options.group}, -record.number, StateLayout())
 
 
 # All other pipelines.
@@ -211,19 +218,25 @@ def _attach_repetition(
 class _Repeated(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, repetition: _Repetition, results: Leaves, *inputs: Tensor) -> tuple[Tensor, ...]:
-        ctx.repetition = repetition
+        ctx.repetition, ctx.autocasts = repetition, []
         saved = [each.clone() if each.is_inference() else each for each in inputs]  # autograd cannot save those
         if repetition.pipeline._traits.calls_user_code:  # copies, because the results may be changed in place
             saved += [result.clone() for result in results.values()]
+            ctx.autocasts = _record_autocasts(inputs)
         ctx.save_for_backward(*saved)
-        return tuple([result.detach() for result in results.values()])
+        return begin_node(ctx, results)
 
     @staticmethod
     @eager
-    def backward(ctx: Any, *cotangents: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, *given: Tensor | None) -> tuple[Tensor | None, ...]:
+        cotangents = read_cotangents(ctx, given)
+        if not cotangents:
+            return (None,) * len(ctx.needs_input_grad)
         repetition: _Repetition = ctx.repetition
         saved, count = ctx.saved_tensors, len(repetition.is_variable)
-        with torch.enable_grad():
+        with torch.enable_grad(), ExitStack() as contexts:
+            for autocast in ctx.autocasts:
+                contexts.enter_context(autocast)
             # Each alias has its own node, at which the derivative stops even if one input was computed from another.
             inputs = [tensor.view_as(tensor) for tensor in saved[:count]]
             results = _repeat_call(repetition, inputs)
@@ -233,11 +246,17 @@ class _Repeated(torch.autograd.Function):
 
         pairs = [pair for pair in zip(results, cotangents, strict=True) if pair[0].requires_grad]
         if not pairs:
-            return (None,) * (2 + count)
+            return (None,) * len(ctx.needs_input_grad)
         outputs, vectors = zip(*pairs, strict=True)
         keeps_graph = torch.is_grad_enabled()
         grads = iter(torch.autograd.grad(outputs, variables, vectors, create_graph=keeps_graph, allow_unused=True))
         return None, None, *(next(grads) if is_variable else None for is_variable in repetition.is_variable)
+
+
+def _record_autocasts(tensors: Sequence[Tensor]) -> list[torch.autocast]:
+    """Return contexts that restore the current autocast on the devices of `tensors`."""
+    kinds = filter(torch.amp.is_autocast_available, {tensor.device.type for tensor in tensors})
+    return [torch.autocast(kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)) for kind in kinds]
 
 
 def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tensor]:
@@ -269,7 +288,7 @@ def _check_user_code(
     if _reaches_other_variable(results, variables):
         raise PipelineError(f"a stage of {pipeline!r} has captured a tensor that requires grad; {_FIX}")
     for result, earlier in zip(results, earlier_results, strict=True):
-        tolerance = torch.finfo(result.dtype).eps ** 0.5  # traced stages round differently
+        tolerance = max(2 * torch.finfo(result.dtype).eps, 1e-5)  # traced stages round differently
         dtype = wide_dtype(result.dtype)
         if result.detach().to(dtype).dist(earlier.to(dtype)) > tolerance * earlier.to(dtype).norm():
             raise PipelineError(

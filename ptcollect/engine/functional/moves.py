@@ -195,6 +195,7 @@ class Move(Pipeline):
 
     sends = True
     selects = True
+    _differentiates_parameters = True
     leafwise = True
     reports_residuals = False
     consensus = False

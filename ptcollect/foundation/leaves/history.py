@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, NoReturn
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import optree
 import torch
@@ -50,12 +50,34 @@ def refuse_backward_in_tree(tree: Any, inputs: Iterable[Tensor], reason: str) ->
     return replace_leaves(tree, leaves | refuse_backward(select_differentiable(leaves), inputs, reason))
 
 
+def begin_node(ctx: Any, results: Leaves) -> tuple[Tensor, ...]:
+    """Return the outputs of an autograd function that stands for the finished `results`; see `read_cotangents`."""
+    ctx.set_materialize_grads(False)
+    ctx.kinds = [(result.shape, result.dtype, result.device) for result in results.values()]
+    return tuple([result.detach() for result in results.values()])
+
+
+def read_cotangents(ctx: Any, given: Sequence[Tensor | None]) -> list[Tensor]:
+    """Return the cotangents with zeros for the missing ones, or none at all if the loss uses no result.
+
+    Autograd also visits a logged result, if it has passed through one node with the loss, as under DDP.
+    """
+    if all(cotangent is None for cotangent in given):
+        return []
+    return [
+        torch.zeros(shape, dtype=dtype, device=device) if cotangent is None else cotangent
+        for cotangent, (shape, dtype, device) in zip(given, ctx.kinds, strict=True)
+    ]
+
+
 class _NoDerivative(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, reason: str, results: Leaves, *inputs: Tensor) -> tuple[Tensor, ...]:
         ctx.reason = reason
-        return tuple([result.detach() for result in results.values()])
+        return begin_node(ctx, results)
 
     @staticmethod
-    def backward(ctx: Any, *cotangents: Tensor) -> NoReturn:
-        raise PipelineError(ctx.reason)
+    def backward(ctx: Any, *given: Tensor | None) -> tuple[None, ...]:
+        if read_cotangents(ctx, given):
+            raise PipelineError(ctx.reason)
+        return (None,) * len(ctx.needs_input_grad)

@@ -7,6 +7,7 @@ import weakref
 
 import pytest
 import torch
+import torch.distributed as dist
 from optree import tree_leaves
 from torch.func import grad
 from torch.fx.experimental.proxy_tensor import make_fx
@@ -158,11 +159,43 @@ def test_a_rank_without_a_history_logs_beside_one_with_it_and_later_passes_still
 
 
 @on_ranks(2)
-def test_a_leaf_with_a_history_on_one_rank_only_raises_instead_of_losing_a_gradient(rank, n):
-    weight = make_weight()
-    first, second = MEAN([weight * 2, weight * 3 if rank == 0 else DATA[1]])
-    with pytest.raises(pc.TreeMismatchError, match="pass differentiable=True"):
-        (first * second).sum().backward()
+def test_a_leaf_with_a_history_on_one_rank_gets_the_cotangents_of_all(rank, n):
+    for pipeline in (MEAN, pc.chain(pc.scale(1.0), MEAN)):
+        for absent in (DATA[1], None):
+            weight = make_weight()
+            (mean,) = pipeline([weight * 3 if rank == 0 else absent], missing="zeros")
+            (mean * DATA[rank]).sum().backward()
+            torch.testing.assert_close(weight.grad, 3 * DATA.mean(0) if rank == 0 else None)
+
+
+@on_ranks(2)
+def test_backward_passes_in_another_order_raise_also_with_one_flag(rank, n):
+    weight, group = make_weight(), dist.new_group()
+    results = [MEAN(weight * 2, group=group), MEAN(weight * 3, group=group, differentiable=True)]
+    with pytest.raises(pc.TreeMismatchError, match="backward pass"):
+        results[rank].sum().backward()
+
+
+class Logging(torch.nn.Linear):
+    def forward(self, x):
+        output = super().forward(x)
+        size = (0 * output).square().mean().sqrt()  # its derivative is not finite
+        return output.sum(), MEAN(size), pc.all_reduce("max")(size), pc.simulate(MEAN, [size]).trees[0]
+
+
+@on_ranks(2)
+def test_backward_skips_logged_results_that_ddp_passes_through_one_node_with_the_loss(rank, n):
+    model = torch.nn.parallel.DistributedDataParallel(Logging(2, 1).double(), find_unused_parameters=True)
+    model(DATA[rank])[0].backward()
+    torch.testing.assert_close(model.module.weight.grad[0], DATA.mean(0))
+
+
+def test_a_repeated_stage_runs_under_the_autocast_of_its_call():
+    weight, matrix = torch.randn(4, 4, requires_grad=True), torch.randn(4, 4)
+    with torch.autocast("cpu"):
+        result = pc.stateless(lambda g: (g @ matrix).float())(weight * 1)
+        expected = (weight @ matrix).float()
+    torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), weight) for each in (result, expected)))
 
 
 @on_ranks(2)

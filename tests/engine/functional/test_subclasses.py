@@ -61,6 +61,8 @@ def test_quantized_weights_are_compared_and_broadcast_by_what_they_store(rank, n
         model = nn.ParameterDict({"w": nn.Parameter(Sealed(torch.tensor([3, rank], dtype=torch.int8)))})
         align(model)
         assert model["w"].codes.tolist() == [3, 0]
+    with pytest.raises(TypeError, match="'w' is a Sealed, which cannot hold a mean exactly"):
+        pc.sync_params(MEAN, model)
 
 
 @on_ranks(2)
