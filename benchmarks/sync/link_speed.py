@@ -91,7 +91,8 @@ def build_one_rank_step(name: str, sequences: Tensor) -> Callable[[], None]:
 def build_steps(name: str, hooks: list[str]) -> dict[str, Callable[[], None]]:
     """Return a function for each contender that takes its next training step."""
     sequences, _ = load_sequences(name)
-    batches = cycle(sequences[dist.get_rank() :: dist.get_world_size()].split(BATCH_SIZE))
+    own_sequences = sequences[dist.get_rank() :: dist.get_world_size()].contiguous()  # T5 takes a view of its labels
+    batches = cycle(own_sequences.split(BATCH_SIZE))
     weights = [param.detach() for param in LOADERS[name]().parameters()]
     moments: list[dict[str, Tensor]] = [{} for _ in weights]
     steps: dict[str, Callable[[], None]] = {}
