@@ -46,7 +46,7 @@ def _list_offsets(
 @triton.jit
 def _access(
     table: tl.tensor, first: tl.tensor, length: tl.tensor, index: tl.tensor, inside: tl.tensor, values: tl.tensor,
-    VECTOR: tl.constexpr, STORES: tl.constexpr,
+    BYTES: tl.constexpr, VECTOR: tl.constexpr, STORES: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
     """Load one tile of a vector that spans several tensors over `values`, or with `STORES`, write them to that tile.
 
@@ -59,11 +59,10 @@ def _access(
         reached = tl.load(table + 1 + middle) <= first
         leaf, beyond = tl.where(reached, middle, leaf), tl.where(reached, beyond, middle)
     begin = tl.load(table + 1 + leaf) - first
-    size: tl.constexpr = values.dtype.primitive_bitwidth // 8
     while begin < length:
         end, address = tl.load(table + 2 + leaf) - first, tl.load(table + 2 + count + leaf)
         mask = inside & (index >= _clamp_count(begin, length, VECTOR)) & (index < _clamp_count(end, length, VECTOR))
-        pointers = _align_pointer(address - begin * size, values.dtype, VECTOR) + index
+        pointers = _align_pointer(address - begin * BYTES, values.dtype, VECTOR) + index
         if STORES:
             tl.store(pointers, values, mask)
         else:
@@ -79,7 +78,7 @@ def _load_row(
 ) -> tl.tensor:  # fmt: skip
     """Load one tile of a vector of float32 or of bfloat16, with zeros as its padding."""
     zeros = tl.zeros(index.shape, tl.float32 if BYTES == 4 else tl.int16)
-    values = _access(table, first, length, index, inside, zeros, VECTOR, False)
+    values = _access(table, first, length, index, inside, zeros, BYTES, VECTOR, False)
     return values if BYTES == 4 else _widen(values, BF16)
 
 
@@ -88,7 +87,8 @@ def _store_row(
     table: tl.tensor, first: tl.tensor, length: tl.tensor, index: tl.tensor, inside: tl.tensor, values: tl.tensor,
     BYTES: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
-    _access(table, first, length, index, inside, values if BYTES == 4 else _narrow(values, BF16, False), VECTOR, True)
+    stored = values if BYTES == 4 else _narrow(values, BF16, False)
+    _access(table, first, length, index, inside, stored, BYTES, VECTOR, True)
 
 
 @triton.jit
