@@ -71,8 +71,8 @@ def run_python(rank, n, arguments, folder):
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each not in RUN_ELSEWHERE])
 def test_each_documented_shell_command_succeeds(command, tmp_path):
     match shlex.split(command):
-        case ["make", target]:
-            subprocess.run(["make", "--dry-run", target], cwd=ROOT, check=True, capture_output=True)
+        case ["make", *arguments]:
+            subprocess.run(["make", "--dry-run", *arguments], cwd=ROOT, check=True, capture_output=True)
             return
         case ["pip", "install", requirement]:
             assert requirement in [".", *(f".[{extra}]" for extra in metadata("ptcollect").get_all("Provides-Extra"))]
