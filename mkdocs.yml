@@ -25,9 +25,9 @@ nav:
       - Byzantine-robust aggregation: byzantine.md
   - Look up:
       - API:
-          - Overview: api/index.md
+          - API reference: api/index.md
           - Pipelines: api/running.md
-          - Training loops: api/training.md
+          - Adapters and integrations: api/training.md
           - Reducers: api/reducers.md
           - Transforms: api/transforms.md
           - Maps: api/maps.md
@@ -36,9 +36,9 @@ nav:
           - Recipes: api/recipes.md
           - Topologies: api/topologies.md
           - State: api/state.md
-          - Fault tolerance: api/elastic.md
+          - Rounds and membership: api/elastic.md
           - Simulation: api/simulation.md
-          - Custom stages: api/extending.md
+          - Stage interfaces: api/extending.md
           - Errors: api/errors.md
       - Limits: limits.md
       - Troubleshooting: troubleshooting.md

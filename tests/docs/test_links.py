@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 
 from mkdocs.config import load_config
 
@@ -24,7 +25,7 @@ def test_the_navigation_has_the_groups_and_order_of_the_readme():
     for group in load_config(str(ROOT / "mkdocs.yml")).nav:
         ((title, entries),) = group.items()
         targets = [target for entry in entries for target in entry.values() if target != "index.md"]
-        navigation.append((title, [each if isinstance(each, str) else each[0]["Overview"] for each in targets]))
+        navigation.append((title, [each if isinstance(each, str) else each[0]["API reference"] for each in targets]))
     assert navigation == [(title, re.findall(r"\]\(docs/([^)#]+)", links)) for title, links in rows]
 
 
@@ -144,3 +145,28 @@ def test_the_limits_page_opens_with_a_short_list_of_what_rules_the_library_out()
     first_section = read_prose(DOCS / "limits.md").split("\n## ")[1]
     assert first_section.startswith("When not to use ptcollect")
     assert len(first_section.split()) <= 250
+
+
+def list_navigation_titles(entries):
+    """Return the title of each page in the navigation `entries`, including those of nested sections."""
+    titles = []
+    for entry in entries:
+        ((title, target),) = entry.items()
+        titles += [title] if isinstance(target, str) else list_navigation_titles(target)
+    return titles
+
+
+def find_repeated(titles):
+    counts = Counter(title.casefold() for title in titles)
+    return [title for title, count in counts.items() if count > 1]
+
+
+def test_no_two_pages_have_the_same_heading():
+    pages = (ROOT / "README.md", *DOCS.rglob("*.md"))
+    headings = [re.search(r"^# (.+)$", read_prose(page), flags=re.MULTILINE)[1] for page in pages]
+    assert find_repeated(headings) == []
+
+
+def test_no_two_pages_have_the_same_title_in_the_navigation():
+    """The site shows these titles in its search results and in the browser's tabs, without their sections."""
+    assert find_repeated(list_navigation_titles(load_config(str(ROOT / "mkdocs.yml")).nav)) == []
