@@ -1,5 +1,7 @@
-/* The codes of sqrt8, sqrt5 and sqrt4. This is a part of hop.c, whose kinds and blocks it uses.
+/* The codes of sqrt8, sqrt5 and sqrt4.
  * codecs/dither.py has the mathematics, and dither_format.py explains the constants. */
+#pragma once
+#include "formats.h"
 
 enum { OCTAVE = 1 << 23, MIN_LARGEST = 15 * OCTAVE, MIN_WIDE = 63 * OCTAVE, MIN_HUGE = 253 * OCTAVE };
 enum { MAX_BLOCKS = 64 /* of a tile */ };

@@ -1,5 +1,6 @@
 /* Shared by the kernels: plain C99, without headers of Python or torch.
  * Build with -ffp-contract=off: a fused multiply-add rounds differently from torch's separate operations. */
+#pragma once
 #include <float.h>
 #include <math.h>
 #include <stdint.h>
