@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.replicas import Replicas
 from ptcollect.migrations.edits import migrate_edits
 
 LONG_AGO = -(1 << 30)
@@ -14,7 +15,14 @@ _RANK_PREFIX = re.compile(r"rank(\d+)/(.+)")
 """The prefix of a per-rank entry in format 0."""
 
 
-def migrate_replica(replica: State) -> State:
+def migrate_replicas(replicas: Replicas) -> Replicas:
+    """Return the loaded `replicas` in the current layout."""
+    entries = [_migrate_replica(entry) for entry in replicas.entries]
+    stand_in = _migrate_replica(replicas.stand_in) if replicas.stand_in else {}
+    return replicas._replace(entries=entries, stand_in=stand_in)
+
+
+def _migrate_replica(replica: State) -> State:
     """Return a replica in the current layout. Format 2 held each optimizer's state dict in torch's layout only."""
     last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
     optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]

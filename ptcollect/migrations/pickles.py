@@ -7,18 +7,10 @@ import math
 import pkgutil
 import sys
 import types
+from functools import partial
 from typing import Any
 
-import torch
-
-from ptcollect.codecs.cast import Cast, Saturating
 from ptcollect.foundation.options import RunOptions
-from ptcollect.foundation.value import is_own_code
-from ptcollect.reducers.factory import Reducer
-from ptcollect.stages.partition import Partition
-from ptcollect.stages.piecewise import Piecewise
-from ptcollect.topologies.graph import matrix
-from ptcollect.transforms.parameters.local_sgd import LocalSgd
 
 _MOVED = {
     # Pipelines of 0.1
@@ -79,23 +71,24 @@ _MOVED = {
 
 A move needs a row only if a stored pickle names the old module; the fixtures then fail.
 """
-_RENAMED_FIELDS: dict[type, tuple[str, str]] = {
-    Partition: ("rules", "cases"),
-    Piecewise: ("pieces", "cases"),
-    matrix: ("rows", "weights"),
-}
 
 
 def register_moved_names() -> None:
-    """Let `pickle` find today's classes and functions under their stored names."""
-    for stored, current in _MOVED.items():
-        path, name = f"ptcollect.{stored}".split(":")
-        module = sys.modules.setdefault(path, types.ModuleType(path))
-        setattr(module, name, pkgutil.resolve_name(f"ptcollect.{current}"))
+    """Let `pickle` find today's classes and functions under their stored names, and import each on first use."""
+    for path in {stored.partition(":")[0] for stored in _MOVED}:
+        module = sys.modules.setdefault(f"ptcollect.{path}", types.ModuleType(f"ptcollect.{path}"))
+        vars(module)["__getattr__"] = partial(_find_moved_name, path)
+
+
+def _find_moved_name(path: str, name: str) -> Any:
+    current = _MOVED.get(f"{path}:{name}")
+    if current is None:
+        raise AttributeError(f"module 'ptcollect.{path}' has no attribute {name!r}")
+    return pkgutil.resolve_name(f"ptcollect.{current}")
 
 
 class _Unused:
-    """Stands in for a cached value in an old pickle, which `restore_fields` drops."""
+    """Stands in for a cached value in an old pickle, which is dropped when its owner is restored."""
 
     def __init__(self, *_: object) -> None:
         pass
@@ -109,25 +102,6 @@ class InactiveAcceleratorHooks:
     """Stands in for the hooks in an Accelerator that 0.11 or earlier has pickled, which holds no handle."""
 
     _save = _note_checkpoint = staticmethod(_ignore)
-
-
-def restore_fields(value: Any, saved: dict[str, Any]) -> None:
-    """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
-    kind, saved = type(value), dict(saved)
-    if not is_own_code(kind):  # a user's subclass
-        vars(value).update(saved)
-        return
-    if kind in _RENAMED_FIELDS:
-        old, new = _RENAMED_FIELDS[kind]
-        saved.setdefault(new, saved.get(old))
-    if kind is LocalSgd:
-        saved.setdefault("dense", 0)
-    if kind is Reducer:
-        saved["options"] = tuple((saved["factory"].defaults | dict(saved["options"])).items())
-    if saved.get("values") == Cast(torch.float32):  # the default of topk and randk
-        saved["values"] = Saturating(torch.float32)
-    names = {field.name for field in dataclasses.fields(value) if field.init}
-    kind.__init__(value, **{name: saved[name] for name in names & saved.keys()})
 
 
 def migrate_hook(attributes: dict[str, Any]) -> dict[str, Any]:

@@ -52,3 +52,7 @@ def test_docstring_examples_of_custom_stages_pass_check_pipeline(name, code):
 def test_short_name_literal_type_lists_every_preset():
     fix = "list each short name in ShortName in ptcollect/parsing.py"
     assert set(typing.get_args(parsing.ShortName)) == set(parsing.ALL_SHORT_NAMES), fix
+
+
+def test_help_of_attach_lists_every_short_name():
+    assert {*parsing.ALL_SHORT_NAMES} <= {*re.findall(r'``"(\w+)"``', show_help(pc.attach))}

@@ -16,12 +16,6 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
 
 
-def find_replica_group(layout: ModelLayout) -> Any:
-    """Return the process group of the replicas, or None unless there are several and all FSDP units share it."""
-    groups = {ranks_of(unit.mesh_replicate_group): unit.mesh_replicate_group for unit in layout.units.values()}
-    return next((group for ranks, group in groups.items() if len(groups) == 1 and len(ranks) > 1), None)
-
-
 def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], sent: Leaves, undo: ExitStack) -> None:
     """Keep FSDP from averaging between `ranks`, for a pipeline that sends `sent`. All ranks must call this.
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import torch
@@ -15,6 +17,7 @@ from ptcollect.foundation.leaves.modules import parameters_of, without_wrappers
 from ptcollect.foundation.leaves.tree import ROOT, name_leaves
 from ptcollect.foundation.options import RunOptions, refuse_unknown_options
 from ptcollect.foundation.torch_internals.func import in_transform
+from ptcollect.foundation.value import whole_number
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unpaired_halves import refuse_unpaired_half
@@ -100,3 +103,19 @@ def _list_param_group(param_group: dict[str, Any]) -> list[Any]:
 
 def _is_named(item: object) -> bool:
     return isinstance(item, tuple) and len(item) == 2 and not isinstance(item[0], Tensor)
+
+
+def read_periods(given: str | Iterable[str]) -> dict[str, int]:
+    """Return ``attach(optimizer_state=given)`` as key -> period in optimizer steps, with 1 for every round."""
+    keys = (given,) if isinstance(given, str) else tuple(given)
+    if not all(isinstance(key, str) for key in keys):
+        raise TypeError(f'optimizer_state: expected keys such as ["exp_avg"], got {keys!r}')
+    periods = dict.fromkeys(sorted(keys), 1)  # the order of a set differs between ranks
+    if not isinstance(given, Mapping):
+        return periods
+    for key, value in given.items():
+        with suppress(TypeError):
+            value = operator.index(value)
+        if value is not None:
+            periods[key] = whole_number(f"optimizer_state[{key!r}]", value)
+    return periods

@@ -212,3 +212,12 @@ def find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:
         if hook is not None and not hook.__module__.endswith(("default_hooks", "powerSGD_hook", "quantization_hooks")):
             return frozenset()
     return ranks_of(getattr(ddp, "process_group", None))
+
+
+def find_replica_group(layout: ModelLayout) -> Any:
+    """Return the process group of the replicas, or None unless there are several and all FSDP units share it."""
+    groups = {ranks_of(unit.mesh_replicate_group): unit.mesh_replicate_group for unit in layout.units.values()}
+    if len(groups) != 1:
+        return None
+    ranks, group = groups.popitem()
+    return group if len(ranks) > 1 else None

@@ -17,8 +17,8 @@ from ptcollect.adapters.checks.ignored_weights import ignores_weights
 from ptcollect.adapters.parameters.edit_rounds import EditVotes
 from ptcollect.adapters.parameters.step_counter import PassCounter
 from ptcollect.adapters.parameters.weights import WeightSync
-from ptcollect.engine.distributed.control import create_gate, find_flags
-from ptcollect.engine.distributed.gate import Gate, Obstacle, Progress
+from ptcollect.engine.distributed.control import find_flags
+from ptcollect.engine.distributed.gate import Gate, Obstacle, Progress, create_gate
 from ptcollect.errors import CallMismatchError, PipelineError, PtcollectError
 from ptcollect.foundation.torch_internals import count_collectives
 from ptcollect.transforms.parameters.local_steps import find_send_step, sends_in_background

@@ -161,9 +161,10 @@ class TrackedWeights(Handle):
         tensors = self.select_averaged() | self._find_added_on_all_ranks(caller)
         changed = self._select_changed_frozen()
         never_trained = self.params.keys() - self._select_ever_trained().keys()
+        no_change = torch.zeros((), dtype=torch.int64, device="cpu")  # a change has an odd mark, also one to all zeros
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
         marks = {
-            name: 2 * compute_checksum(tensors[name]).cpu() + 1 if name in changed else _NO_CHANGE
+            name: 2 * compute_checksum(tensors[name]).cpu() + 1 if name in changed else no_change
             for name in tensors.keys() & never_trained
         }
         differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
@@ -182,9 +183,6 @@ class TrackedWeights(Handle):
         sums = compute_frozen_checksums(frozen)
         unchanged = {name for name in sums.keys() & self._checksums if int(sums[name]) == int(self._checksums[name])}
         return {name: frozen[name] for name in sums if name not in unchanged}
-
-
-_NO_CHANGE = torch.zeros((), dtype=torch.int64, device="cpu")  # a change has an odd mark, also one to all zeros
 
 
 def compute_frozen_checksums(params: Leaves) -> dict[str, Tensor]:

@@ -21,7 +21,6 @@ from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
-from torch.distributed.distributed_c10d import Store
 
 from ptcollect.engine.call.arrivals import Arrivals, check_no_open_pass
 from ptcollect.engine.call.caller import AUXILIARY, Caller, Outcome
@@ -32,7 +31,6 @@ from ptcollect.engine.call.node_traffic import record_dense_mean, record_request
 from ptcollect.engine.distributed.communicator import Communicator
 from ptcollect.engine.distributed.first_run import log_first_run
 from ptcollect.engine.distributed.forks import call_in_forked_child
-from ptcollect.engine.distributed.gate import Gate, Progress
 from ptcollect.engine.distributed.missing_scaler import check_missing_scaler
 from ptcollect.engine.distributed.process_groups import ALONE, Members, check_supported, members_of
 from ptcollect.engine.distributed.streams import StreamFuture, find_first_device
@@ -43,7 +41,6 @@ from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.kernels.pool import release_idle_blocks
-from ptcollect.stages.comm.context import Axis
 from ptcollect.stages.comm.requests import About, Collective
 from ptcollect.stages.pipeline import Pipeline
 
@@ -178,12 +175,9 @@ def follow_steps(group: Group | None, count_steps: Callable[[], int | None]) -> 
     _communicator_of(group).stalls.count_steps = count_steps
 
 
-def open_gate(group: Group | None, store: Store, place: Axis, read_progress: Callable[[], Progress | None]) -> Gate:
-    """Create a `Gate`, the store-based barrier at which ranks wait before they synchronize on `group`.
-
-    `place` gives this rank's index and the number of participating ranks. The gate lasts as long as the group.
-    """
-    return Gate(store, place, _communicator_of(group), lambda: list(_here.of_groups.values()), read_progress)
+def _list_communicators() -> list[Communicator]:
+    """Return the communicators of all groups of this process."""
+    return list(_here.of_groups.values())
 
 
 def describe_transport(group: Group | None) -> str:

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import functools
 import json
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -36,11 +37,16 @@ from typing import Any, NamedTuple
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from ptcollect.engine.distributed.communicator import Communicator
+from ptcollect.engine.distributed.control import gather_counts
+from ptcollect.engine.distributed.engine import _communicator_of, _list_communicators
 from ptcollect.engine.distributed.notes import Silence, ask_store
+from ptcollect.engine.distributed.process_groups import BareGloo, members_of
 from ptcollect.engine.distributed.stalls import AtGate
 from ptcollect.errors import PeerLostError
+from ptcollect.foundation.options import Group
 from ptcollect.foundation.profiling import span
 from ptcollect.foundation.torch_internals import flight_recorder
+from ptcollect.foundation.torch_internals.groups import reconnect_store
 from ptcollect.foundation.value import fingerprint
 from ptcollect.stages.comm.context import Axis
 
@@ -50,6 +56,26 @@ _LOOK_SECONDS = 0.25  # between two searches for an obstacle
 _POLL_SECONDS = 0.0002, 0.05  # the shortest and the longest time between two reads of a barrier
 _READS_PER_SECOND = 2000  # that all ranks together ask of the store in a long wait
 _STORE_SECONDS = 5.0
+
+
+def create_gate(
+    group: Group | None, replica_groups: Sequence[Group], read_progress: Callable[[], Progress | None]
+) -> Gate | None:
+    """Create a `Gate` for the ranks of `group` and all ranks of their model replicas.
+
+    All of these ranks must call this. Returns None if there is only one replica, or if the ranks share no store.
+    """
+    dims = members_of(group)
+    if all(members.size == 1 for members in dims) or isinstance(dims[0], BareGloo):
+        return None
+    own_token = secrets.randbits(52)  # a control message holds float64
+    tokens = [own_token]
+    for each in (*replica_groups, group):
+        tokens = sorted({token for row in gather_counts("attach", tokens, each) for token in row})
+    store = dims[0].store if len(dims) == 1 and not replica_groups else members_of(None)[0].store
+    store = PrefixStore(f"ptcollect/gate/{tokens[0]}", reconnect_store(store))
+    place = Axis(tokens.index(own_token), len(tokens))
+    return Gate(store, place, _communicator_of(group), _list_communicators, read_progress)
 
 
 class _AbandonedError(Exception):

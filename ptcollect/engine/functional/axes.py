@@ -10,11 +10,10 @@ from torch import Tensor
 
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional.ranks import VirtualRanks, active_ranks
-from ptcollect.engine.simulation.simulate import simulated_axes
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group, Options
-from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.context import Context, simulated_axes
 
 
 @eager

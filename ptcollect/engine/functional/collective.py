@@ -21,7 +21,6 @@ from ptcollect.engine.functional.batched import batch_ranks, split_batch
 from ptcollect.engine.functional.captures import CaptureWatch
 from ptcollect.engine.functional.crossings import note_crossing
 from ptcollect.engine.functional.moves import Move
-from ptcollect.engine.simulation.simulate import simulate
 from ptcollect.errors import CallMismatchError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import accumulation_dtype, has_fractions
@@ -183,6 +182,13 @@ class TracedCall:
             return tensors
         if (batched := batch_ranks(pipeline, dict(zip(self.paths, tensors, strict=False)), self.context)) is not None:
             return self._perform_batched(batched, [tensor.contiguous() for tensor in tensors])
+        return self._perform_simulated(pipeline, tensors, params)
+
+    def _perform_simulated(
+        self, pipeline: Pipeline, tensors: Sequence[Tensor], params: Leaves | None
+    ) -> Sequence[Tensor]:
+        from ptcollect.engine.simulation.simulate import simulate  # an optional part
+
         section = _Section(simplify(pipeline, compressed=self.context.wire.codec is not None), "", self.context)
         trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
         axes: Any = {name: axis.size for name, axis in self.context.axes.items()}
@@ -191,9 +197,8 @@ class TracedCall:
             if params is None
             else [dict(zip(params, row, strict=True)) for row in split_batch(list(params.values()))]
         )
-        run = simulate(
-            section, trees, states, own_params, axes=axes, check="off"
-        )  # one program: the ranks cannot differ
+        # The ranks run one program, so they cannot differ.
+        run = simulate(section, trees, states, own_params, axes=axes, check="off")
         _refuse_different_numbers(pipeline, [order_stage_states(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
         return [torch.stack(column) for column in zip(*rows, strict=True)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Generator, Mapping, Sequence, Sized
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, Literal
@@ -35,15 +34,13 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.reducers.averaging import split_evenly
 from ptcollect.stages.arguments import read_pipeline
-from ptcollect.stages.comm.context import Axis
+from ptcollect.stages.comm.context import simulated_axes
 from ptcollect.stages.comm.requests import AllReduce, Collective, Exchange, Request
 from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unused_rules import check_rules
 
 Tree = TypeVar("Tree", default=Any)  # the default keeps a bare `Simulation` valid under --strict
-simulated_axes: ContextVar[Mapping[str | None, Axis] | None] = ContextVar("simulated axes", default=None)
-"""The place of the rank that `simulate` is running."""
 
 
 @dataclass(frozen=True)

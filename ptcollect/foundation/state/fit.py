@@ -19,7 +19,6 @@ from ptcollect.foundation.leaves.dtypes import has_little_range, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import Keepers, StageStates, State, merge_of
 from ptcollect.foundation.state.spans import Spans
-from ptcollect.migrations.states import migrate_stages
 
 Kind: TypeAlias = "tuple[torch.Size, torch.dtype, torch.device]"
 """The shape, dtype and device of a tensor."""
@@ -94,7 +93,7 @@ class Form:
 def fit_stage_states(
     kept: StageStates, form: Form, leaves: Leaves, begin: Callable[[Leaves], StageStates], *, start: bool
 ) -> StageStates:
-    """Return the stage states `kept` migrated, extended to new leaves, and moved to the devices of `leaves`.
+    """Return the stage states `kept` extended to new leaves, and moved to the devices of `leaves`.
 
     Args:
         kept: the stages' states, which are not modified.
@@ -106,9 +105,6 @@ def fit_stage_states(
     Raises:
         PipelineError: an entry is missing, or does not match its leaf.
     """
-    if form.matches(kept):
-        return kept
-    kept = migrate_stages(kept, form.keepers, form.layout, leaves)
     _check_other_entries(kept, form)
     for (stage, keys), device in form.devices.items():  # a checkpoint may have been loaded on the CPU
         kept = (*kept[:stage], _move_entry(kept[stage], keys, device), *kept[stage + 1 :])

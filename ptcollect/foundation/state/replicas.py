@@ -23,7 +23,6 @@ from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots
 from ptcollect.foundation.state.formats import list_shards, open_checkpoint, read_common
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot, list_filled, name_slot
-from ptcollect.migrations.checkpoints import migrate_replica
 
 _KEY = "replica"
 
@@ -46,7 +45,7 @@ def pack_replicas(entries: Mapping[int, State], step: int, slot: Slot, shard: st
 
 
 def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = True) -> Replicas:
-    """Return the replica states that the rank of `slot` loads, in the current layout. Warn if only rank 0 saved.
+    """Return the replica states that the rank of `slot` loads, as they were saved. Warn if only rank 0 saved.
 
     Raises:
         PipelineError: its entries are missing, or the checkpoint is of another shard.
@@ -55,7 +54,8 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = Tr
     shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
 
     def read(rank: int) -> State:
-        return migrate_replica(shared or read_slot(saved, rank)[_KEY])
+        replica: State = shared or read_slot(saved, rank)[_KEY]
+        return replica
 
     own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
     if is_from_first_rank(saved, own):

@@ -21,7 +21,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
 from ptcollect.stages.stage_internals import Input, Sent
 from ptcollect.stages.transform import Transform
-from ptcollect.transforms.parameters.outer import DEFAULT, begin_outer, check_outer, step_outer
+from ptcollect.transforms.parameters.outer import DEFAULT, _get_init_and_update, begin_outer, check_outer, step_outer
 from ptcollect.transforms.parameters.pooled import copy_as, subtract
 
 
@@ -196,7 +196,8 @@ class OuterRounds(Transform):
         return {"fragments": self.fragments, "delay": self.delay} | ({"every": self.every} if self.delay else {})
 
     def migrate(self, saved: State, expected: State) -> State:
-        return migrate_diloco(saved, self.outer, self.fragments)
+        init, _ = _get_init_and_update(self.outer)
+        return migrate_diloco(saved, init, self.fragments)
 
 
 @dataclass(frozen=True, repr=False)

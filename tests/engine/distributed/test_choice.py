@@ -12,7 +12,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.engine.distributed import engine
 from ptcollect.engine.distributed.rendezvous import Rendezvous
-from ptcollect.engine.distributed.transports import choice
+from ptcollect.engine.distributed.transports import choice, dialing, sockets
 from ptcollect.engine.distributed.transports.gloo import GlooTransport
 from ptcollect.foundation.torch_internals import groups
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
@@ -118,11 +118,12 @@ def use_network(connections, store_round_trip=0.0):
     error=ranks.in_turn((OSError("refused"), RuntimeError("can't start new thread"), MemoryError())),
 )
 def test_all_ranks_use_gloo_if_one_cannot_set_up_sockets(rank, n, step, error):
-    failure = mock.Mock(side_effect=error) if rank == 1 else getattr(choice, step)
+    module = {"resolve_address": choice, "connect_peers": dialing, "SocketTransport": sockets}[step]
+    failure = mock.Mock(side_effect=error) if rank == 1 else getattr(module, step)
     with use_network("1"):
         assert_group_averages(n, reference := new_group())
     start = count_descriptors()
-    with use_network("2"), mock.patch.object(choice, step, failure), mock.patch.object(choice, "logger"):
+    with use_network("2"), mock.patch.object(module, step, failure), mock.patch.object(choice, "logger"):
         assert_group_averages(n)
     assert engine.describe_transport(None).startswith("gloo (")
     assert f"no sockets: rank 1: {str(error) or 'MemoryError'}" in engine.describe_transport(None)
@@ -147,7 +148,7 @@ def test_a_slow_store_is_not_mistaken_for_a_high_latency_link(rank, n):
 def test_all_ranks_on_gloo_use_the_largest_measured_round_trip_time(rank, n, connections):
     with (
         use_network(connections, store_round_trip=0.02 * (rank == 2)),
-        mock.patch.object(choice, "connect_peers", side_effect=OSError("refused")),
+        mock.patch.object(dialing, "connect_peers", side_effect=OSError("refused")),
         mock.patch.object(choice, "logger"),
         mock.patch.object(choice, "_measure_round_trip", return_value=(0.001, 0.25, 0.125)[rank]),
     ):

@@ -27,12 +27,10 @@ from ptcollect.engine.distributed.process_groups import BareGloo, Invited, Membe
 from ptcollect.engine.distributed.rendezvous import Rendezvous
 from ptcollect.engine.distributed.signatures import sign
 from ptcollect.engine.distributed.threads import disable_preemption
-from ptcollect.engine.distributed.transports.dialing import Place, connect_peers
 from ptcollect.engine.distributed.transports.gloo import ConnectGloo, GlooTransport, LazyGlooTransport, count_lanes
 from ptcollect.engine.distributed.transports.nccl import StreamOrderedTransport
 from ptcollect.engine.distributed.transports.same_host import MAX_RANKS, UnavailableError, connect_ranks
 from ptcollect.engine.distributed.transports.shared_memory import SharedMemoryTransport
-from ptcollect.engine.distributed.transports.sockets import SocketTransport
 from ptcollect.engine.distributed.transports.transport import CPU, Transport, TransportError, first_line
 from ptcollect.foundation.leaves.events import select_device
 from ptcollect.foundation.options import Peers
@@ -190,14 +188,15 @@ def _needs_sockets(peers: Peers) -> bool:
     return peers.port is not None or bool(peers.token or peers.advertise)
 
 
-def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTransport:
+def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> Transport:
+    from ptcollect.engine.distributed.transports import dialing, sockets  # an optional part
+
     peers = members.group
     host = resolve_address({}) if not _needs_sockets(peers) and os.environ.get("GLOO_SOCKET_IFNAME") else ""
-    place = Place(host or members.host, peers.port or 0, peers.advertise)
+    place = dialing.Place(host or members.host, peers.port or 0, peers.advertise)
     secret = sign(peers.token, peers.store.partition("/")[2])  # members may know the store by different addresses
-    return SocketTransport(
-        members.rank, connect_peers(rendezvous, place, rendezvous.patience, secret=secret), members.timeout
-    )
+    connections = dialing.connect_peers(rendezvous, place, rendezvous.patience, secret=secret)
+    return sockets.SocketTransport(members.rank, connections, members.timeout)
 
 
 def _survey_ranks(rendezvous: Rendezvous) -> tuple[bool, bool]:
@@ -218,7 +217,7 @@ def _survey_ranks(rendezvous: Rendezvous) -> tuple[bool, bool]:
 
 def _connect_sockets(
     members: Members, rendezvous: Rendezvous, address: Mapping[str, str], connect_gloo: ConnectGloo | None
-) -> tuple[float, SocketTransport | None]:
+) -> tuple[float, Transport | None]:
     """Connect TCP sockets. Return the longest round-trip time and the transport, which is None if gloo suffices.
 
     Raises:
@@ -227,14 +226,18 @@ def _connect_sockets(
     transport = None
     with ExitStack() as cleanup:
         try:
+            from ptcollect.engine.distributed.transports import dialing, sockets  # an optional part
+
             host = resolve_address(address)
             if not host and sys.platform == "win32":  # it does not tell the address of an interface
                 host = find_route_to_store(rendezvous.store).source
-            connections = connect_peers(_end_at_key(rendezvous, _SOCKET_FAILURE), Place(host), _DIAL_SECONDS)
+            connections = dialing.connect_peers(
+                _end_at_key(rendezvous, _SOCKET_FAILURE), dialing.Place(host), _DIAL_SECONDS
+            )
             for stream in itertools.chain(*connections.streams.values()):
                 cleanup.enter_context(stream)
             if connections.most > 1 or _has_libuv():
-                transport = SocketTransport(members.rank, connections, members.timeout, connect_gloo)
+                transport = sockets.SocketTransport(members.rank, connections, members.timeout, connect_gloo)
                 cleanup.callback(transport.close)
             has_failed = False
         except Exception as error:
