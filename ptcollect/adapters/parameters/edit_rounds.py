@@ -67,7 +67,11 @@ class EditVotes:
         """Record that the round at `step` restarts `names` among `params`, and warn if every round does so."""
         sizes = {name: param.numel() for name, param in params.items()}
         period = step // self._pipeline.period
-        if period in self._restarts or 2 * sum(sizes.get(name, 0) for name in names) <= sum(sizes.values()):
+        if period in self._restarts:
+            return
+        restarted_size = sum(sizes.get(name, 0) for name in names)
+        restarts_most = 2 * restarted_size > sum(sizes.values())
+        if not restarts_most:
             return
         first = self._restarts.start if period == self._restarts.stop else period
         self._restarts = range(first, period + 1)
@@ -153,4 +157,5 @@ def drop_state(pipeline: Pipeline, state: State, names: Collection[str], *, is_l
     dropped = rename_leaves(state, dict.fromkeys(names))
     if not is_local:
         return dropped
-    return state | {key: dropped[key] for key, stage in pipeline.by_state_key.items() if isinstance(stage, OuterRounds)}
+    outer_keys = [key for key, stage in pipeline.by_state_key.items() if isinstance(stage, OuterRounds)]
+    return state | {key: dropped[key] for key in outer_keys}

@@ -122,7 +122,8 @@ class Meetings:
             return self._meet(gate)
         if self._pipeline.prefetches:  # a round needs only that the peers have sent, some steps ago
             number = self._rounds_by_step.get(find_send_step(self._pipeline, step))
-            if number is not None and (obstacle := gate.wait_for_round(number)) is not None:
+            obstacle = None if number is None else gate.wait_for_round(number)
+            if obstacle is not None:
                 return obstacle
             return self._meet(gate) if self._votes.has_announced_edits(step) else None  # their mean blocks
         if not self._waits_for_all:  # gossip waits for its neighbors alone, unless the loop has collectives anyway
@@ -145,7 +146,8 @@ class Meetings:
 
     def refuse_lost_rounds(self, owner: str, optimizers: Iterable[Any]) -> None:
         """Raise in place of the round for which the ranks have just met, if one of `optimizers` ignores the weights."""
-        if (optimizer := next(filter(ignores_weights, optimizers), None)) is None:
+        optimizer = next(filter(ignores_weights, optimizers), None)
+        if optimizer is None:
             return
         reason = (
             f"{owner}: {type(optimizer).__name__} computes the weights from its state alone, so its next step undoes "
@@ -170,7 +172,8 @@ class Meetings:
         """
         steps = self._weights.steps
         if includes_due:
-            steps, self.postponed, self._is_due = steps + self._is_due, 0, False
+            steps += int(self._is_due)
+            self.postponed, self._is_due = 0, False
         is_interrupted = isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit))
         gate = self._find_gate()
         return steps if gate is None else gate.meet_for_call(steps, is_urgent=is_interrupted)

@@ -47,8 +47,10 @@ class Sampler:
         self._strides = list(map(_choose_stride, sizes))
         self._counts = [-(-size // stride) for size, stride in zip(sizes, self._strides, strict=True)]
         counts = torch.tensor(self._counts, device="cpu")[:, None]
+        starts = counts.cumsum(0) - counts
         # A parameter with fewer samples than a row has repeats them.
-        self._positions = (counts.cumsum(0) - counts + torch.arange(ELEMENTS, device="cpu") % counts).flatten()
+        offsets = torch.arange(ELEMENTS, device="cpu") % counts
+        self._positions = (starts + offsets).flatten()
 
     def _select_parts(self, tensors: list[Tensor], addresses: list[int]) -> list[Tensor]:
         device, parts, are_views = tensors[0].device, [], True
@@ -72,4 +74,7 @@ def _choose_stride(size: int) -> int:
 
     Widths are often multiples of 64, so a 64th of the size would stay in the first columns.
     """
-    return 1 if size <= ELEMENTS else -(-size // (ELEMENTS - 1)) | 1
+    if size <= ELEMENTS:
+        return 1
+    stride = -(-size // (ELEMENTS - 1))  # rounded up
+    return stride | 1  # odd

@@ -163,10 +163,12 @@ class TrackedWeights(Handle):
         never_trained = self.params.keys() - self._select_ever_trained().keys()
         no_change = torch.zeros((), dtype=torch.int64, device="cpu")  # a change has an odd mark, also one to all zeros
         # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
-        marks = {
-            name: 2 * compute_checksum(tensors[name]).cpu() + 1 if name in changed else no_change
-            for name in tensors.keys() & never_trained
-        }
+        marks = {}
+        for name in tensors.keys() & never_trained:
+            if name in changed:
+                marks[name] = 2 * compute_checksum(tensors[name]).cpu() + 1
+            else:
+                marks[name] = no_change
         differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
         return {name: tensors[name] for name in differing}
 
