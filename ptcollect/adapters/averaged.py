@@ -46,11 +46,15 @@ class LocalValues:
 
     def allow_edits(self, params: Mapping[str, Tensor]) -> None:
         """Let what is written into `params` and into the buffers from now on outlast `restore`."""
-        self._editable = set(map(_locate, filter(_is_plain, params.values()))) & self.pairs.keys()
-        buffers = filter(_is_plain, select_replicated_buffers(self._model).values())
-        self._buffers = set(map(_locate, buffers)) & self.pairs.keys()
+        self._editable = self._locate_kept(params.values())
+        self._buffers = self._locate_kept(select_replicated_buffers(self._model).values())
         if self._editable or self._buffers:
             self._shown = {address: compute_checksum(tensor) for address, (tensor, _) in self.pairs.items()}
+
+    def _locate_kept(self, tensors: Iterable[Tensor]) -> set[_Address]:
+        """Return the addresses of those `tensors` that have a backup."""
+        addresses = {_locate(tensor) for tensor in tensors if _is_plain(tensor)}
+        return addresses & self.pairs.keys()
 
     def _find_edits(self) -> set[_Address]:
         """Return the tensors that have been written, or only the buffers unless an editable parameter is among them.
@@ -70,7 +74,8 @@ class LocalValues:
 
     def _find_moved_by_modes(self, addresses: set[_Address]) -> set[_Address]:
         """Return those of `addresses` that a change of mode writes. Switching back leaves a rounding error in them."""
-        checksums, modes = {key: compute_checksum(self.pairs[key][0]) for key in addresses}, _read_modes(self._model)
+        checksums = {key: compute_checksum(self.pairs[key][0]) for key in addresses}
+        modes = _read_modes(self._model)
         _set_modes({module: not mode for module, mode in modes.items()})
         moved = self._find_changed(checksums)
         _set_modes(modes)

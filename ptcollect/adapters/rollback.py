@@ -170,7 +170,9 @@ class StepState(StepListener):
 
     def _select_unused(self, names: Iterable[str]) -> set[str]:
         held = set[str]().union(*self._list_held())
-        return held.intersection(names) if self._rolls_back and not self._may_be_used(held) else set()
+        if not self._rolls_back or self._may_be_used(held):
+            return set()
+        return held.intersection(names)
 
     def _may_be_used(self, names: Collection[str]) -> bool:
         return not self._has_skipped and self._weights.have_changed(names)
@@ -188,14 +190,18 @@ class StepState(StepListener):
 
         Call this before a backward pass accumulates new gradients.
         """
-        if not self._pending or (task := graph_task()) == self._checked_task != -1:
+        if not self._pending:
+            return
+        task = graph_task()  # -1 outside backward
+        if task != -1 and task == self._checked_task:  # one check is enough for a pass
             return
         self._checked_task = task
         if not can_watch_loop():
             return
         self._check_mixing(self._rolled_back.values())
         self._mixing = MixingCheck({})  # this pass adds to the gradients
-        held, cleared = set[str]().union(*self._list_held()), self._find_cleared()
+        held = set[str]().union(*self._list_held())
+        cleared = self._find_cleared()
         if self._may_be_used(held):
             self._bypassed.update(id(self._pending[name]) for name in cleared & held)
             self._stop_rolling_back(_OTHER_UPDATE, warns=self._has_discarded)
@@ -218,13 +224,15 @@ class StepState(StepListener):
             self._skipped = self._meter.skipped
         if not (self._is_active and self._rolls_back and self._optimizers):
             return False
-        self._is_joining, keeps_current = is_joining, not (self._pending and self._is_whole)
+        self._is_joining = is_joining
+        keeps_current = not (self._pending and self._is_whole)
         if not self._pending:
             self._earlier, self._is_whole, self._is_lost = self.current, True, False
         elif not self._is_whole:
             self._earlier = restore_leaves(self.current, self._earlier, self._pending)
         takes_memory = self._is_large and (is_in_place or bool(self._pending))
-        if self._is_lost or (takes_memory and self._has_seen_step and not self.expects_discards):
+        drops_copy = takes_memory and self._has_seen_step and not self.expects_discards
+        if self._is_lost or drops_copy:
             self._earlier, self._is_lost = {"step": self._earlier["step"]}, True
         elif takes_memory and self._has_discarded:
             self._warn(
@@ -243,12 +251,14 @@ class StepState(StepListener):
         """
         if not self._is_active:
             return
-        params, self._has_judged_pass = list_params(), False
+        params = list_params()
+        self._has_judged_pass = False
         if not self._hooks.keys() >= set(map(id, params.values())):
             self._watch_parameters(params.values())
         if self._earlier or (self._optimizers and not self._rolls_back):
             self._pending |= params
-            self._weights, self._clearing = WeightMarks(self._pending), ClearingCheck(self._pending, self._list_held())
+            self._weights = WeightMarks(self._pending)
+            self._clearing = ClearingCheck(self._pending, self._list_held())
             if self._rolled_back:
                 self._mixing = MixingCheck(self._rolled_back)
 
@@ -376,12 +386,15 @@ class StepState(StepListener):
         state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._has_skipped
         if not names or (self._is_lost and has_skipped):
             return state
-        earlier = zero_additive_entries(state, keepers) | self._earlier if self._is_lost else self._earlier
+        earlier = self._earlier
+        if self._is_lost:
+            earlier = zero_additive_entries(state, keepers) | earlier
         if self._is_joining:  # state that is equal on all ranks must stay equal
-            per_rank = {
-                key: [entry for entry in state[key] if merge_of(keepers[key], entry) == "sum"] for key in keepers
-            }
-            earlier = {key: {entry: earlier.get(key, {}).get(entry) for entry in per_rank[key]} for key in keepers}
+            per_rank: State = {}
+            for key, keeper in keepers.items():
+                entries = [entry for entry in state[key] if merge_of(keeper, entry) == "sum"]
+                per_rank[key] = {entry: earlier.get(key, {}).get(entry) for entry in entries}
+            earlier = per_rank
         elif self._is_whole and len(names) == len(self._pending) and not has_skipped:
             return earlier
         return restore_leaves(state, earlier, names)
@@ -464,7 +477,9 @@ def _has_new_signs(before: Sample | None, now: Sample | None) -> bool:
     if now is None:
         return False
     signs = now.read().sign()
-    return bool(((signs != 0) & (signs != (0 if before is None else before.read().sign()))).any())
+    earlier_signs = 0 if before is None else before.read().sign()
+    is_new = (signs != 0) & (signs != earlier_signs)
+    return bool(is_new.any())
 
 
 # Detects DDP inputs that require a gradient, a sign that the parameters' gradients will be discarded.

@@ -47,7 +47,9 @@ class AttachmentCheck(ModelCheck):
         layout = ModelLayout(parameters_of(model), model)
         within = list(map(ranks_of, find_groups_within_replica(layout, claim.ranks)))
         # Within a replica only a wrapper averages, and under FSDP2 the adapter, for the parameters that exist now.
-        skipped = set(map(id, layout.unmanaged.values())) if within and not layout.units else ()
+        skipped: set[int] = set()
+        if within and not layout.units:
+            skipped = set(map(id, layout.unmanaged.values()))
         averaged = {name: param for name, param in claim.parameters.items() if id(param) not in skipped}
         has_rounds = claim.level == "weights"  # they follow the model as it changes, and need no gradients
         super().__init__(claim.owner, handle, model, {} if has_rounds else averaged, claim.ranks, within)
@@ -58,8 +60,9 @@ class AttachmentCheck(ModelCheck):
         self._optimizers = weakref.WeakSet(optimizers)
         self._outside_hooks: dict[int, RemovableHandle | None] = {}
         self._reached: set[int] = set()
-        for optimizer in () if has_rounds else optimizers:  # after a first local step, sync_params may have taken them
-            self._watch_outside(optimizer)
+        if not has_rounds:  # after a first local step, sync_params may have taken the outside parameters
+            for optimizer in optimizers:
+                self._watch_outside(optimizer)
 
     def expects_calls(self) -> bool:
         return not self._has_rounds
@@ -73,7 +76,8 @@ class AttachmentCheck(ModelCheck):
         """Return the outside parameters of `optimizer` that backward has reached, and watch the others."""
         model = self._get_model()
         inside = set() if model is None else collect_parameter_ids(model)
-        hook, reached = partial(call_weakly, weakref.WeakMethod(self._note_outside_gradient)), {}
+        hook = partial(call_weakly, weakref.WeakMethod(self._note_outside_gradient))
+        reached = {}
         for name, param in _name_parameters(optimizer).items():
             if id(param) in inside or not is_autograd_leaf(param):
                 continue
@@ -81,8 +85,9 @@ class AttachmentCheck(ModelCheck):
                 self._outside_hooks[id(param)] = on_gradient(param, hook)
             elif id(param) in self._reached:
                 reached[name] = param
-        for each in filter(None, (self._outside_hooks[id(param)] for param in reached.values())):
-            each.remove()  # FSDP2 offloads a gradient synchronously if its parameter has a hook
+        for param in reached.values():
+            if outside_hook := self._outside_hooks[id(param)]:
+                outside_hook.remove()  # FSDP2 offloads a gradient synchronously if its parameter has a hook
         return reached
 
     def _note_outside_gradient(self, param: Tensor) -> None:
@@ -91,7 +96,8 @@ class AttachmentCheck(ModelCheck):
             history.dismissed.discard(id(param))
 
     def name_suspects(self, optimizer: Any, params: list[Tensor]) -> dict[str, Suspect]:
-        suspects, ids = super().name_suspects(optimizer, params), set(map(id, params)) - self.averaged
+        suspects = super().name_suspects(optimizer, params)
+        ids = set(map(id, params)) - self.averaged
         if not ids or not (optimizer in self._optimizers or self.is_trained_by(optimizer)):
             return suspects
         outside = {name: param for name, param in self._watch_outside(optimizer).items() if id(param) in ids}
@@ -148,11 +154,12 @@ def _report_orphan(owner: str, ranks: frozenset[int], checks: list[_OrphanCheck]
 
 
 def _name_parameters(optimizer: Any) -> Leaves:
-    return {
-        group["param_names"][j] if "param_names" in group else f"param_groups[{i}]['params'][{j}]": param
-        for i, group in enumerate(optimizer.param_groups)
-        for j, param in enumerate(group["params"])
-    }
+    params = {}
+    for i, group in enumerate(optimizer.param_groups):
+        for j, param in enumerate(group["params"]):
+            name = group["param_names"][j] if "param_names" in group else f"param_groups[{i}]['params'][{j}]"
+            params[name] = param
+    return params
 
 
 def _is_covered(param: Tensor) -> bool:

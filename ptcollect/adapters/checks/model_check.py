@@ -70,7 +70,9 @@ class ModelCheck(StepCheck):
         self._handle = weakref.proxy(handle)
         self._get_model: Callable[[], nn.Module | None] = (lambda: None) if model is None else weakref.ref(model)
         self._ddps = weakref.WeakSet(find_ddps(averaged.values()))
-        self._across, *self._within = (Comparison(each, " ".join(averaged)) for each in (ranks, *within))
+        names = " ".join(averaged)
+        self._across = Comparison(ranks, names)
+        self._within = [Comparison(each, names) for each in within]
         self._comparisons_of_added = self._within or [self._across]
         self._calls_at_gradient = -1
         self._hooks: list[RemovableHandle | None] = []
@@ -129,7 +131,9 @@ class ModelCheck(StepCheck):
         return is_paused or not (dist.is_initialized() and can_watch_loop(self._handle._meter))
 
     def select_unaveraged(self, params: list[Tensor], history: History) -> list[Tensor]:
-        is_bypassed = self.count_calls() in (history.calls, self._calls_at_gradient) and self.expects_calls()
+        # No call has finished since the optimizer's last step, or since the last gradient.
+        lacks_call = self.count_calls() in (history.calls, self._calls_at_gradient)
+        is_bypassed = lacks_call and self.expects_calls()
         averaged = set() if is_bypassed else self.averaged
         if averaged.issuperset(map(id, params)):  # several times faster than the selection
             return []
@@ -171,8 +175,9 @@ class ModelCheck(StepCheck):
 
     def is_claimed_by_others(self, param: Tensor) -> bool:
         """Return whether `sync_grads` or the attachment of another model synchronizes `param`."""
-        claims = [map(id, claim.parameters.values()) for claim in ModelLayout({"": param}).claims]
-        is_attached = any(map(self.averaged.isdisjoint, claims))
+        claims = ModelLayout({"": param}).claims
+        # A claim that has none of this pipeline's parameters belongs to another model.
+        is_attached = any(self.averaged.isdisjoint(map(id, claim.parameters.values())) for claim in claims)
         return is_attached or id(param) in get_compared_parameters(self._handle.run_options["group"])
 
     def _select_shared(self, params: Leaves) -> Leaves:

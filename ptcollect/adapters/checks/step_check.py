@@ -130,7 +130,9 @@ class StepCheck(StepListener):
     def _may_average_in_step(self, optimizer: Any) -> bool:
         """Return whether the gradients may still be averaged, so that only the end of the step can judge them."""
         is_custom = not type(optimizer).__module__.startswith("torch.optim.")  # SAM uses only its closure's last result
-        return has_step_pre_hooks(optimizer) or (is_custom and (self.has_closure or self.has_open_call()))
+        if has_step_pre_hooks(optimizer):
+            return True
+        return is_custom and (self.has_closure or self.has_open_call())
 
     def after_closure(self, optimizer: Any) -> None:
         self._check_gradients(optimizer)
@@ -138,13 +140,16 @@ class StepCheck(StepListener):
     def _check_gradients(self, optimizer: Any) -> None:
         if self.is_local_step():
             return
-        history, calls = self._histories.setdefault(optimizer, History()), self.count_calls()
+        history = self._histories.setdefault(optimizer, History())
+        calls = self.count_calls()
         suspects = self._find_due_suspects(optimizer, history)
         if history.suspected or self.is_trained_by(optimizer):  # other optimizers may step on only some ranks
             self._occasion = self._occasion.advance(calls)
-        for comparison in dict.fromkeys(each for suspect in suspects.values() for each in suspect.comparisons):
+        comparisons = dict.fromkeys(each for suspect in suspects.values() for each in suspect.comparisons)
+        for comparison in comparisons:
             grads = {name: each.param.grad for name, each in suspects.items() if comparison in each.comparisons}
-            if (name := comparison.find_difference(str(tuple(self._occasion)), grads)) in suspects:
+            name = comparison.find_difference(str(tuple(self._occasion)), grads)
+            if name in suspects:
                 history.occasions = 0  # a loop that catches the error gets it again
                 raise TreeMismatchError(
                     f"{self.owner}: the gradient of {name!r} {tuple(suspects[name].param.shape)} differs between "
@@ -157,7 +162,11 @@ class StepCheck(StepListener):
         params = [param for param in params if is_autograd_leaf(param) and param.grad is not None]
         ids = set(map(id, params))
         history.occasions = history.occasions + 1 if ids else 0
-        if not ids or (ids <= history.suspected and history.occasions.bit_count() > 1):
+        if not ids:
+            return {}
+        has_new_suspect = not ids <= history.suspected
+        is_due = history.occasions.bit_count() == 1  # a power of two, so that the intervals double
+        if not (has_new_suspect or is_due):
             return {}
         suspects = self.name_suspects(optimizer, params)
         history.suspected.update(id(suspect.param) for suspect in suspects.values())
@@ -198,7 +207,9 @@ class StepCheck(StepListener):
 
 def suspect_all(params: Leaves, cause: str, comparisons: Sequence[Comparison]) -> dict[str, Suspect]:
     """Return all `params` as suspects, or none if there are no ranks to compare them with."""
-    return {name: Suspect(param, cause, comparisons) for name, param in params.items() if comparisons}
+    if not comparisons:
+        return {}
+    return {name: Suspect(param, cause, comparisons) for name, param in params.items()}
 
 
 def is_autograd_leaf(param: Any) -> bool:
@@ -207,4 +218,6 @@ def is_autograd_leaf(param: Any) -> bool:
 
 
 def _is_on_host(rate: object) -> bool:
-    return isinstance(rate, (int, float)) or (isinstance(rate, Tensor) and rate.is_cpu and rate.numel() == 1)
+    if isinstance(rate, (int, float)):
+        return True
+    return isinstance(rate, Tensor) and rate.is_cpu and rate.numel() == 1

@@ -82,8 +82,10 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
             owner, fix = f"{caller}({pipeline.as_typed}, ...)", _FIXES[wrapper.kind]
             if wrapper.kind == "DDP" and ranks < wrapper.averages:
                 fix = _CONFINE_DDP
-            elif wrapper.kind == "DDP" and (claims := [claim for claim in layout.claims if claim.ranks == ranks]):
-                owner, fix = claims[0].owner, _WRAP_FIRST
+            elif wrapper.kind == "DDP":
+                claims = [claim for claim in layout.claims if claim.ranks == ranks]
+                if claims:
+                    owner, fix = claims[0].owner, _WRAP_FIRST
             warn_caller(
                 f"{owner}: {wrapper.kind} averages the gradients over the same ranks at every step, so {cost}; {fix}",
                 RuntimeWarning,
@@ -126,17 +128,18 @@ def refuse_unsent(wrapper: str, averaged: Iterable[Tensor], sent: Leaves, named:
     param = next((param for param in averaged if param.requires_grad and id(param) not in ids), None)
     if param is not None:
         names = (repr(name) for name, each in named if each is param)
+        description = next(names, f"one of the shape {tuple(param.shape)}")
         raise PipelineError(
             f"expected to send all parameters that {wrapper} averages, because its all-reduce is switched off, but it "
-            f"also averages {next(names, f'one of the shape {tuple(param.shape)}')}, which is outside the module that "
-            "was passed, or was marked as ignored too late; pass the outermost module, and mark parameters before "
-            "wrapping"
+            f"also averages {description}, which is outside the module that was passed, or was marked as ignored too "
+            "late; pass the outermost module, and mark parameters before wrapping"
         )
 
 
 def refuse_meta_parameters(caller: str, params: Leaves) -> None:
     """Raise a PipelineError for a trained meta parameter, whose gradient hook would not survive its materialization."""
-    if name := next((name for name, param in params.items() if param.is_meta and param.requires_grad), None):
+    meta_names = (name for name, param in params.items() if param.is_meta and param.requires_grad)
+    if name := next(meta_names, None):
         raise PipelineError(
             f"{caller}: expected parameters with values, but {name!r} is on the meta device, and the tensor that "
             f"replaces it would not be synchronized; call {caller} after to_empty() and after loading the weights"
@@ -145,7 +148,10 @@ def refuse_meta_parameters(caller: str, params: Leaves) -> None:
 
 def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | None) -> None:
     """Raise a PipelineError if ZeRO shards `optimizer` over ranks that are to take local steps."""
-    if is_zero(optimizer) and len(shared := ranks_of(optimizer.process_group) & find_peers(pipeline, group)) > 1:
+    if not is_zero(optimizer):
+        return
+    shared = ranks_of(optimizer.process_group) & find_peers(pipeline, group)
+    if len(shared) > 1:
         raise PipelineError(
             f"attach({pipeline.as_typed}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
             f"{sorted(shared)}, and with local steps each parameter would learn from one rank's data; use a plain "
@@ -162,8 +168,10 @@ def refuse_dtensor_shards(pipeline: Pipeline, tensors: Leaves, group: Group | No
 
 def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Raise a PipelineError if `pipeline` would combine different shards of an FSDP1 model."""
-    for fsdp in (wrapper for wrapper in layout.wrappers if wrapper.kind == "FullyShardedDataParallel"):
-        if len(mixed := find_peers(pipeline, group) & fsdp.shards) > 1:
+    fsdps = [wrapper for wrapper in layout.wrappers if wrapper.kind == "FullyShardedDataParallel"]
+    for fsdp in fsdps:
+        mixed = find_peers(pipeline, group) & fsdp.shards
+        if len(mixed) > 1:
             fix = SWITCH_TO_FSDP2
             if fsdp.shards < ranks_of(dist.group.WORLD):
                 fix = f'pass the ranks that hold the same shard, as in group=mesh["replicate"], or {fix}'
@@ -175,7 +183,9 @@ def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, gr
 
 def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Raise a PipelineError if `overlap` is given a module with a DDP that averages over the same ranks."""
-    for ddp in () if layout.module is None else layout.module.modules():
+    if layout.module is None:
+        return
+    for ddp in layout.module.modules():
         if isinstance(ddp, DistributedDataParallel) and find_peers(pipeline, group) <= find_ddp_ranks(ddp):
             raise PipelineError(
                 f"overlap({pipeline.as_typed}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or do not "

@@ -39,7 +39,8 @@ BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 
 def compare_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
     """Raise a TreeMismatchError if the `tensors` that `pipeline` sends differ between ranks."""
-    if any((routes := find_routes(pipeline, tensors, group)).values()):
+    routes = find_routes(pipeline, tensors, group)
+    if any(routes.values()):
         options: RunOptions = {"group": group, "donate": True}
         run_for_adapter(SameEverywhere(routes), dict(tensors), None, options, Caller(dense_bytes=0))
 
@@ -111,7 +112,9 @@ def broadcast_within_replica(
 
     As in DDP, the first rank is the source. `ranks` has one rank of each replica.
     """
-    for group in find_groups_within_replica(layout, ranks) if buffers else ():
+    if not buffers:
+        return
+    for group in find_groups_within_replica(layout, ranks):
         combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
 
 
@@ -119,7 +122,13 @@ def find_groups_within_replica(layout: ModelLayout, ranks: frozenset[int]) -> li
     """Return the groups over which DDP or FSDP2 averages within one replica. `ranks` has one rank of each replica."""
     groups = [ddp.process_group for ddp in layout.ddps]
     groups += [group for unit in layout.units.values() for group in unit.list_groups()]
-    within = {members: group for group in groups if len(members := ranks_of(group)) > 1 and len(members & ranks) == 1}
+    within = {}
+    for group in groups:
+        members = ranks_of(group)
+        is_in_one_replica = len(members & ranks) == 1
+        if len(members) > 1 and is_in_one_replica:
+            within[members] = group
+    # A group that is a part of another is left out.
     return [group for members, group in within.items() if not any(members < other for other in within)]
 
 

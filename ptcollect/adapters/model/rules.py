@@ -28,8 +28,11 @@ def check_model_rules(pipeline: Pipeline, layout: ModelLayout, group: Group | No
 def _find_view(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> View:
     if count_world() == 1:
         return "all ranks" if group is None else "one replica"
-    dims = {ranks for wrapper in layout.wrappers for ranks in (wrapper.averages, wrapper.shards) if ranks}
+    dims: set[frozenset[int]] = set()
+    for wrapper in layout.wrappers:
+        dims.update(ranks for ranks in (wrapper.averages, wrapper.shards) if ranks)
     if group is not None or not dims:
         dims.add(find_peers(pipeline, group))
-    holders = math.prod(len(ranks) for ranks in dims if not any(ranks < other for other in dims))
+    outermost_dims = [ranks for ranks in dims if not any(ranks < other for other in dims)]
+    holders = math.prod(len(ranks) for ranks in outermost_dims)
     return "one replica" if holders >= count_world() else "part"

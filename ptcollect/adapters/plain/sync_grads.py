@@ -89,7 +89,8 @@ def sync_grads(
     drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:
         drift = _compare_new_parameters(pipeline, layout, options.get("group")) or drift
-    step, state = read_step(state), require_state("sync_grads", pipeline, params, state, options)
+    step = read_step(state)
+    state = require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
     check = None if options.get("check") == "off" else find_call_check(pipeline, layout, options.get("group"))
