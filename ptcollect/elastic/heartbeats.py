@@ -62,4 +62,9 @@ def _read_stranger_ages(address: str, token: str, ignored: frozenset[str]) -> di
         return {}
     ages = {html.unescape(name): float(age) for name, age in _HEARTBEAT.findall(page)}
     live = {name: age for name, age in ages.items() if age < _ALIVE_SECONDS and name not in ignored}
-    return {name: age for name, age in live.items() if name[-_DIGITS:] != _sign_name(name[:-_DIGITS], token)}
+    return {name: age for name, age in live.items() if not _has_signature(name, token)}
+
+
+def _has_signature(name: str, token: str) -> bool:
+    """Return whether `name` ends with the signature that `make_name` gives it for `token`."""
+    return name[-_DIGITS:] == _sign_name(name[:-_DIGITS], token)

@@ -84,11 +84,11 @@ class Rounds:
             parts=island.parts,
         )
         self._buffers: Mapping[str, Tensor] = self._snapshot(buffers)
-        self._state: State = (
-            drop_owner(pipeline.init(move_to_cpu(params) if offload else params))
-            if params
-            else make_empty_round_state(0)
-        )
+        self._state: State
+        if params:
+            self._state = drop_owner(pipeline.init(move_to_cpu(params) if offload else params))
+        else:
+            self._state = make_empty_round_state(0)
         self._edits = island.watch_edits()
         self._member = secrets.randbits(48)
         self._contributors: dict[str, int] = {}  # member -> its last round
@@ -130,7 +130,8 @@ class Rounds:
 
     def _resume(self, saved: State) -> None:
         """Resume from a checkpoint. Local steps since its last round are kept if the module has the saved weights."""
-        run, work = saved.pop("run", {"id": UNKNOWN_ID, "name": "", "contributors": {}}), saved.pop("local", None)
+        run = saved.pop("run", {"id": UNKNOWN_ID, "name": "", "contributors": {}})
+        work = saved.pop("local", None)
         name = self._identity.name or run["name"]
         if run["name"] not in ("", name):
             raise PipelineError(
@@ -139,20 +140,22 @@ class Rounds:
             )
         place, origin = saved.pop("made at", ""), run.get("origin", "")  # format 6
         self._identity = replace(self._identity, id=run["id"], name=name, place=place, trained=True, origin=origin)
-        self._contributors, averaged = run["contributors"], saved.pop("buffers", {})
+        self._contributors = run["contributors"]
+        averaged = saved.pop("buffers", {})
         self._buffers = {name: averaged.get(name, buffer) for name, buffer in self._buffers.items()}
         params, buffers = self._island.list_contributed_tensors()
         if params:
             handover.check_saved_shapes(self._pipeline.checked_state(saved)["diloco"]["anchor"], params)
-        self._state = (
-            handover.match_state_devices(saved, self._state) if params else make_empty_round_state(saved["step"])
-        )
+            self._state = handover.match_state_devices(saved, self._state)
+        else:
+            self._state = make_empty_round_state(saved["step"])
         start, edits = {**self._buffers, **self._anchor}, None
         if work is not None:
             self._member, checksums = work["member"], work["checksums"]
             gain = handover.measure_distance(self._anchor, checksums) - handover.measure_distance(params, checksums)
             if self._island.sum(gain) > 0:
-                start, self._weight, self._steps = {**params, **buffers}, work["weight"], work["steps"]
+                start = {**params, **buffers}
+                self._weight, self._steps = work["weight"], work["steps"]
                 edits = work.get("edits")  # since format 8
             elif work["steps"]:
                 logger.warning(
@@ -176,7 +179,8 @@ class Rounds:
 
         After two or more consecutive failures, also issue a warning, at most once a minute.
         """
-        self._failed_attempts, now = self._failed_attempts + 1, time.monotonic()
+        self._failed_attempts += 1
+        now = time.monotonic()
         if self._failed_attempts > 1 and now >= self._warning_due:
             self._warning_due = now + _WARNING_SECONDS
             self._warn(f"{self._failed_attempts} attempts in a row have failed", event["error"])
@@ -230,7 +234,8 @@ class Rounds:
         self._weight, self._steps = self._weight + weight, self._steps + 1
         self._edits.note_call()
         now = time.monotonic()
-        self._longest, self._stepped = max(self._longest, now - self._stepped), now
+        self._longest = max(self._longest, now - self._stepped)
+        self._stepped = now
         try:
             self._advance()
         except Exception:  # as in `_start`
@@ -239,15 +244,19 @@ class Rounds:
 
     def _join(self, patience: float) -> None:
         """Block until this process has completed a round, or downloaded the state from another member."""
-        deadline, initial_state = time.monotonic() + self._every + patience, self._state
+        deadline = time.monotonic() + self._every + patience
+        initial_state = self._state
         idle, longest = time.monotonic(), 0.0  # a round or download that fails late deserves another attempt
         while self._state is initial_state:
             if self._under_way not in (None, self._question):
                 longest = max(longest, time.monotonic() - idle)
-            elif self._island.sum((idle := time.monotonic()) > deadline + longest):
-                raise TimeoutError(
-                    f"rounds: could not start or join a run within {self._every + patience:g} s: {self._hindrance}"
-                )
+            else:
+                idle = time.monotonic()
+                late_ranks = self._island.sum(idle > deadline + longest)
+                if late_ranks:
+                    raise TimeoutError(
+                        f"rounds: could not start or join a run within {self._every + patience:g} s: {self._hindrance}"
+                    )
             if self._under_way is None:
                 self._next = 0.0
             self._advance()
@@ -265,7 +274,8 @@ class Rounds:
         if awaited is not None and awaited is self._question and time.monotonic() >= self._answer_due:
             self._answer_due = time.monotonic() + _ANSWER_SECONDS
             self._warn("no quorum has formed", _NO_QUORUM)
-        if self._island.poll_all_ready(time.monotonic() >= self._next if awaited is None else awaited.done()):
+        is_ready = (time.monotonic() >= self._next) if awaited is None else awaited.done()
+        if self._island.poll_all_ready(is_ready):
             self._under_way = None  # also if the program ends with an error
             self._under_way = self._program.send(None if awaited is None else self._island.outcome(awaited))
 
@@ -274,7 +284,8 @@ class Rounds:
         while True:
             made_at = self._identity.encode()
             self._question = self._island.ask(self._state["step"], made_at, self._failures, self._longest)
-            self._longest, self._answer_due = 0.0, time.monotonic() + self._every + _ANSWER_SECONDS
+            self._longest = 0.0
+            self._answer_due = time.monotonic() + self._every + _ANSWER_SECONDS
             answer = yield self._question
             self._next = time.monotonic() + self._every
             try:
@@ -312,7 +323,8 @@ class Rounds:
         own, steps = self._weight, self._steps
         edited = self._edits.begin_round()
         trained = {name: anchor for name, anchor in self._anchor.items() if name not in edited}
-        weight, norm = self._island.sum(own), math.sqrt(self._island.sum(sum_squared_update(sent, trained)))
+        weight = self._island.sum(own)
+        norm = math.sqrt(self._island.sum(sum_squared_update(sent, trained)))
         fields = [self._member, time.time(), self._limit, norm, steps, *self._baseline, self._island.sum(len(edited))]
         report = Report(*self._island.share(fields))
         event = {"round": self._state["step"] + 1, "peers": len(peers.names), "weight": weight}
@@ -335,7 +347,8 @@ class Rounds:
             return
         # The state's owner rank is meaningless when the membership changes.
         self._state = drop_owner(state)
-        reports, index = [Report(*row) for row in self._island.share(reports)], peers.names.index(peers.me)
+        reports = [Report(*row) for row in self._island.share(reports)]
+        index = peers.names.index(peers.me)
         # Members may reach the store at different addresses.
         self._record_round(reports, f"{peers.names[0]}/{peers.store.partition('/')[2]}")
         self._last_round, self._failed_attempts = time.monotonic(), 0
@@ -345,7 +358,8 @@ class Rounds:
             event |= {"weight": 0.0, "dropped": self._island.sum(own)}
         elif is_typical(reports, index):
             self._baseline = norm, steps
-        self._weight, self._steps, self._in_doubt = self._weight - own, self._steps - steps, False
+        self._weight, self._steps = self._weight - own, self._steps - steps
+        self._in_doubt = False
         self._edits.end_round()
         self._move(new, None if index in outliers else sent)
         if new:
@@ -373,7 +387,8 @@ class Rounds:
         reports = exchange_reports(report, group)
         weight = max(weight, 1e-9)  # if no member has trained yet, all have equal weight
         if is_outlier(reports, group.names.index(group.me)):
-            weight, edited, last = 0.0, (), {**self._buffers, **self._anchor}
+            weight, edited = 0.0, ()
+            last = {**self._buffers, **self._anchor}
             for name, leaf in sent.items():
                 local(leaf).copy_(local(last[name]))
         pipeline = limit_trimming(self._pipeline, len(reports))
@@ -395,7 +410,8 @@ class Rounds:
         moved = any(each.norm or each.has_edits for each in reports)
         self._identity = self._identity.advance(place, reports[0].time, moved=moved)
         rounds = self._contributors | {str(int(each.member)): self._state["step"] for each in reports}
-        self._contributors = dict(sorted(rounds.items(), key=lambda entry: entry[1])[-_MAX_CONTRIBUTORS:])
+        oldest_first = sorted(rounds.items(), key=lambda entry: entry[1])
+        self._contributors = dict(oldest_first[-_MAX_CONTRIBUTORS:])
 
     def _serve(self) -> None:
         state = handover.drop_residuals(self._state, self._pipeline.by_state_key)
@@ -434,12 +450,16 @@ class Rounds:
             return
         running = Identity.decode(newest["made at"])
         conflict = find_difference(self._island.describe_model(), newest["model"])
-        if conflict := conflict or self._identity.find_conflict(running):
+        if not conflict:
+            conflict = self._identity.find_conflict(running)
+        if conflict:
             raise PipelineError(f"rounds: this process cannot join the run: {conflict}")
         # Local work and residuals are kept, unless a round that this process did not commit has included them.
         counted = newest["contributors"].get(str(self._member), -1) > self._state["step"]
-        lost = self._island.sum(counted or self._in_doubt or self._state["step"] < 0) > 0
-        state, keepers = handover.match_state_devices(newest["state"], self._state), self._pipeline.by_state_key
+        is_lost_here = counted or self._in_doubt or self._state["step"] < 0
+        lost = self._island.sum(is_lost_here) > 0
+        state = handover.match_state_devices(newest["state"], self._state)
+        keepers = self._pipeline.by_state_key
         if before:
             state = handover.restore_residuals(
                 state, zero_additive_entries(self._state, keepers) if lost else self._state, keepers

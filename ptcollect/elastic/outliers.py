@@ -49,7 +49,10 @@ class Report(NamedTuple):
 
         If this update covers more local steps, the ratio is scaled down in proportion.
         """
-        return self.norm / norm / max(1.0, self.steps / max(steps, 1.0)) if norm else math.inf
+        if not norm:
+            return math.inf
+        step_ratio = self.steps / max(steps, 1.0)
+        return self.norm / norm / max(1.0, step_ratio)
 
 
 def is_outlier(reports: Sequence[Report], index: int) -> bool:
@@ -59,7 +62,9 @@ def is_outlier(reports: Sequence[Report], index: int) -> bool:
     condition protects a healthy member when its peers' updates are tiny, as during a learning rate warmup.
     """
     own = reports[index]
-    return min(_compare_to_peers(reports, index), own.compare(own.baseline_norm, own.baseline_steps)) > own.limit
+    ratio_to_peers = _compare_to_peers(reports, index)
+    ratio_to_baseline = own.compare(own.baseline_norm, own.baseline_steps)
+    return min(ratio_to_peers, ratio_to_baseline) > own.limit
 
 
 def is_typical(reports: Sequence[Report], index: int) -> bool:
@@ -73,7 +78,9 @@ def is_typical(reports: Sequence[Report], index: int) -> bool:
 
 def _compare_to_peers(reports: Sequence[Report], index: int) -> float:
     moved = [peer for i, peer in enumerate(reports) if i != index and peer.norm > 0]
-    return median_low([reports[index].compare(peer.norm, peer.steps) for peer in moved] or [0.0])
+    if not moved:
+        return 0.0
+    return median_low([reports[index].compare(peer.norm, peer.steps) for peer in moved])
 
 
 def sum_squared_update(params: Leaves, anchor: Mapping[str, Tensor]) -> float:

@@ -20,7 +20,9 @@ _PER_STEP = ("bytes", "bytes_between_nodes", "seconds_exposed")
 
 def is_off(pipeline: object) -> bool:
     """Return whether `pipeline` asks for the framework's own synchronization. YAML reads a bare ``off`` as False."""
-    return pipeline is None or pipeline is False or (isinstance(pipeline, str) and pipeline.strip().lower() == "off")
+    if isinstance(pipeline, str):
+        return pipeline.strip().lower() == "off"
+    return pipeline is None or pipeline is False
 
 
 def check_options(options: dict[str, Any]) -> dict[str, Any]:

@@ -39,7 +39,8 @@ def resume(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
     how_to_skip = f"delete the folder {folder} on all machines"
     if not may_lack_parts:
         how_to_skip += f", and create the empty file {waiver}"
-    is_partial = bool(record and record.run and not record.is_joint and handle.slot.ranks > 1)
+    is_separate_save = bool(record and record.run and not record.is_joint)
+    is_partial = is_separate_save and handle.slot.ranks > 1
     load = partial(load_state, handle, is_partial=is_partial)
     single_file = folder.with_name("ptcollect.pt")  # written by the callback that earlier manuals showed
     with add_advice(f"{how_to_skip}. To resume with the first rank's state, leave only its file in that folder"):
@@ -162,7 +163,8 @@ class Settings:
             if isinstance(state := scheduler.state_dict(), dict):
                 values |= {SettingKey(name, 0, key): value for key, value in state.items()}
         self._values, self._had_state = values, _has_state(optimizers)
-        self.texts = {place: text for place, value in values.items() if (text := _describe(value))}
+        texts = {place: _describe(value) for place, value in values.items()}
+        self.texts = {place: text for place, text in texts.items() if text}
         """The values in a form that ranks can exchange and compare."""
 
     def restore_edits(self, saved_texts: Iterable[Mapping[SettingKey, str]]) -> None:
@@ -228,7 +230,11 @@ def _select_weights(handle: Attachment) -> Leaves:
 def sample_weights(weights: Mapping[str, Tensor], names: Iterable[str]) -> Leaves:
     """Return a copy of evenly spaced elements of each of `names` that `weights` has."""
     flat = {name: local(weights[name]).detach().flatten() for name in names if name in weights}
-    return {name: x[:: len(x) // _ELEMENTS | 1].to("cpu", torch.float32, copy=True) for name, x in flat.items()}
+    samples = {}
+    for name, x in flat.items():
+        stride = (len(x) // _ELEMENTS) | 1  # odd, and at least 1
+        samples[name] = x[::stride].to("cpu", torch.float32, copy=True)
+    return samples
 
 
 def list_outside(sample: Leaves, replicas: list[Leaves]) -> list[str]:
