@@ -40,36 +40,29 @@ class DuringBackward(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         arrivals = self.arrivals
-        weighted = [await _exchange_weights(stage, arrivals, context) for stage in self.inner.sequence()]
-        stages = tuple([stage for stage in weighted if stage is not None])
-        if len(stages) < len(weighted):  # no rank has samples, so no stage runs, and residuals stay where they are
-            sent = self.inner.sent(frozenset(arrivals.like), context)
-            await _Settlement(arrivals, sent, arrivals.usage, None).settle(context)
-            return Donated(arrivals.take_zeros(_sort_paths(arrivals.usage.paths, arrivals))), state
-        split = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
+        stages = await self._prepare_stages(context)
+        if stages is None:  # no rank has samples, so no stage runs, and residuals stay where they are
+            return await self._wait_for_zeros(context), state
+        split = _count_early_stages(stages)
         head, rest = Chain(stages[:split]), stages[split:]
-        expected, sent = arrivals.usage, self.inner.sent(frozenset(arrivals.like), context)
+        expected = arrivals.usage
+        sent = self.inner.sent(frozenset(arrivals.like), context)
+        reuse = arrivals.reuse if self._can_reuse_residuals(stages, split, expected, context) else None
 
-        # Residuals can be overwritten only in a call that will not be repeated.
-        runs_once = arrivals.certain and not expected.sparse and split <= len(stages)
-        reuse = arrivals.reuse if runs_once and can_commit_after(stages[split - 1], rest, context) else None
-
+        # Guess which leaves backward will deliver, and split them into parts that can be sent separately.
         order = self.orders[frozenset(sent.items())] if self._can_start_early(sent) else None
         settlement = _Settlement(arrivals, sent, Usage(frozenset(tree), expected.sparse & tree.keys()), order)
         guess = Guess.NONE if order is None else await self._choose_guess(head, order, settlement, context)
         if guess is Guess.PREDICTED:
-            tree = type(tree)({path: arrivals.like[path] for path in _sort_paths(settlement.predicted or (), arrivals)})
+            tree = type(tree)(self._select_predicted_templates(settlement))
         parts = [] if guess is Guess.NONE else self._split_tree(head, tree, context)
 
         if order is not None and len(parts) > 1:
             absent = arrivals.absent if guess is Guess.PREDICTED else frozenset()
             sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent, absent)
-            sender = sender if reuse is None else Committing(sender, reuse)
-            tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
-            confirm = _ConfirmGuess(guess, settlement)
-            # In last place, the exchange also tells the peers of an error in a later stage. But those stages must not
-            # see deliveries that may still change.
-            later = (*tail, confirm) if arrivals.doubts is None else (confirm, *tail)
+            if reuse is not None:
+                sender = Committing(sender, reuse)
+            later = self._list_later_stages(rest, expected, _ConfirmGuess(guess, settlement))
             with suppress(_WrongGuessError):
                 return await Chain((sender, *later)).apply(tree, state, context)
             # All ranks get the same usage, so they repeat the call together.
@@ -84,6 +77,26 @@ class DuringBackward(Pipeline):
         whole = WithSparse(Chain(stages)) if reuse is None else Chain((Committing(head, reuse), *rest))
         return await whole.apply(Donated(delivered) if isinstance(tree, Donated) else delivered, state, context)
 
+    async def _prepare_stages(self, context: Context) -> tuple[Pipeline, ...] | None:
+        """Return the stages to run after exchanging the ranks' sample weights, or None if no rank has samples."""
+        weighted = [await _exchange_weights(stage, self.arrivals, context) for stage in self.inner.sequence()]
+        stages = tuple([stage for stage in weighted if stage is not None])
+        return None if len(stages) < len(weighted) else stages
+
+    async def _wait_for_zeros(self, context: Context) -> Leaves:
+        """Wait for backward to finish, and return zeros for the leaves that any rank has used."""
+        arrivals = self.arrivals
+        sent = self.inner.sent(frozenset(arrivals.like), context)
+        await _Settlement(arrivals, sent, arrivals.usage, None).settle(context)
+        return Donated(arrivals.take_zeros(_sort_paths(arrivals.usage.paths, arrivals)))
+
+    def _can_reuse_residuals(self, stages: Sequence[Pipeline], split: int, expected: Usage, context: Context) -> bool:
+        """Return whether residuals may be updated in place after the first `split` stages."""
+        # Residuals can be overwritten only in a call that will not be repeated.
+        runs_once = self.arrivals.certain and not expected.sparse
+        has_sender = split <= len(stages)
+        return runs_once and has_sender and can_commit_after(stages[split - 1], stages[split:], context)
+
     async def _choose_guess(
         self, head: Pipeline, order: LaunchOrder, settlement: _Settlement, context: Context
     ) -> Guess:
@@ -95,6 +108,19 @@ class DuringBackward(Pipeline):
             return Guess.NONE
         await settlement.exchange_predictions(context)
         return order.history.choose_guess()
+
+    def _select_predicted_templates(self, settlement: _Settlement) -> Leaves:
+        """Return the templates of the leaves that any rank has predicted, in natural order."""
+        arrivals = self.arrivals
+        paths = _sort_paths(settlement.predicted or (), arrivals)
+        return {path: arrivals.like[path] for path in paths}
+
+    def _list_later_stages(self, rest: Sequence[Pipeline], expected: Usage, confirm: Pipeline) -> tuple[Pipeline, ...]:
+        """Return the stages that follow an early start: `rest`, and `confirm` before or after them."""
+        tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
+        # In last place, the exchange also tells the peers of an error in a later stage. But those stages must not see
+        # deliveries that may still change.
+        return (*tail, confirm) if self.arrivals.doubts is None else (confirm, *tail)
 
     def _split_tree(self, head: Pipeline, tree: Leaves, context: Context) -> Parts:
         """Return the parts of `tree` on which `head` can run separately, without the sparse leaves."""
@@ -108,6 +134,14 @@ class DuringBackward(Pipeline):
         is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in dims)
         stages_allow = all(stage.engine_hints.starts_early for stage in self.inner.sequence())
         return self.arrivals.early and is_shared and stages_allow
+
+
+def _count_early_stages(stages: Sequence[Pipeline]) -> int:
+    """Return the number of stages up to and including the first that communicates; ``len(stages) + 1`` if none does."""
+    for index, stage in enumerate(stages):
+        if stage.communicates:
+            return index + 1
+    return len(stages) + 1
 
 
 def _sort_paths(paths: Collection[str], arrivals: Arrivals) -> list[str]:
