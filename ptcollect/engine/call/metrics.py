@@ -361,17 +361,27 @@ def time_launch(meter: Meter, device: torch.device) -> AbstractContextManager[No
 def read_events() -> set[Meter]:
     """Count the waits that the device has finished, without blocking. Return the meters that have further ones."""
     with lock:
-        for device, waits in list(_unread.items()) if _unread and can_watch_loop() else ():
-            try:
-                with select_device(device):
-                    while waits and waits[0][1].query():
-                        start, end, meters = waits[0]
-                        _add_seconds(start.elapsed_time(end) / 1000, meters)
-                        del waits[0]
-            except (RuntimeError, ValueError):  # the device has failed, or its events have no time
-                while waits:
-                    _add_seconds(math.nan, waits.popleft()[2])
-        return {meter for waits in list(_unread.values()) for *_, meters in list(waits) for meter in meters}
+        if _unread and can_watch_loop():
+            for device, waits in list(_unread.items()):
+                _count_finished_waits(device, waits)
+        waiting_meters: set[Meter] = set()
+        for waits in list(_unread.values()):
+            for _, _, meters in list(waits):
+                waiting_meters.update(meters)
+        return waiting_meters
+
+
+def _count_finished_waits(device: torch.device, waits: deque[tuple[Any, Any, list[Meter]]]) -> None:
+    """Remove the `waits` that `device` has finished, and add their times to their meters."""
+    try:
+        with select_device(device):
+            while waits and waits[0][1].query():
+                start, end, meters = waits[0]
+                _add_seconds(start.elapsed_time(end) / 1000, meters)
+                del waits[0]
+    except (RuntimeError, ValueError):  # the device has failed, or its events have no time
+        while waits:
+            _add_seconds(math.nan, waits.popleft()[2])
 
 
 def record_unknown_wait(meter: Meter | None) -> None:

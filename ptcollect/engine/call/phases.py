@@ -239,7 +239,9 @@ class CallSteps:
             return False
         may_fill_missing = self.sends and bool(self.caller.like)
         is_weighted = self.options.weight is not None
-        return bool(self.compares or may_fill_missing or is_weighted or self.pipeline.state_names or structure.dtensors)
+        if self.compares or may_fill_missing or is_weighted:
+            return True
+        return bool(self.pipeline.state_names or structure.dtensors)
 
     def _expect_leaves(self, leaves: Leaves) -> Leaves:
         """Return `leaves`, or during backward, templates of all gradients that backward could possibly deliver."""

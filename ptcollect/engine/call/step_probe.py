@@ -104,8 +104,10 @@ class StepProbe:
             return ""
         by_rank = [updates for _, updates in rows]
         causes = (_describe_cause(by_rank[0], updates, rank) for rank, updates in enumerate(by_rank))
-        cause = next(filter(None, causes), "") or self._judge_rates([each.rates for each in by_rank])
-        return cause and f"{difference}. {cause}"
+        cause = next(filter(None, causes), "")
+        if not cause:
+            cause = self._judge_rates([each.rates for each in by_rank])
+        return f"{difference}. {cause}" if cause else ""
 
     def _judge_rates(self, by_rank: list[list[Rate]]) -> str:
         """Return the cause if the rates have been far apart for long enough, and otherwise go on watching them."""

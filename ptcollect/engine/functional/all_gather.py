@@ -140,7 +140,8 @@ class StackRanks(Pipeline):
     axis: str | None = None
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        for path in context.structure.dtensors if context.structure else ():
+        if context.structure and context.structure.dtensors:
+            path = next(iter(context.structure.dtensors))
             raise PipelineError(f"all_gather: leaf {path!r} is a DTensor; pass its .to_local(), or call .full_tensor()")
         return {context.axis(self.axis, "all_gather"): paths}
 

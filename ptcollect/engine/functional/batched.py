@@ -180,7 +180,8 @@ def _map_ranks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
 
 def split_batch(tensors: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
     """Unbind `tensors` together along dim 0. Encoded uint8 payloads are copied, so that their scales are aligned."""
-    return zip(*(map(torch.clone, x) if x.dtype == torch.uint8 else x for x in tensors), strict=True)
+    rows_by_tensor = (map(torch.clone, x) if x.dtype == torch.uint8 else x for x in tensors)
+    return zip(*rows_by_tensor, strict=True)
 
 
 class _BatchedLowRank(LowRank):

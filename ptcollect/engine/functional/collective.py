@@ -132,7 +132,8 @@ class TracedCall:
     def perform(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         """Run the collective on plain tensors, and return the result leaves followed by the new state's tensors."""
         count = len(tensors) - len(self.param_paths)
-        tensors, params = tensors[:count], dict(zip(self.param_paths, tensors[count:], strict=True)) or None
+        params = dict(zip(self.param_paths, tensors[count:], strict=True)) or None
+        tensors = tensors[:count]
         if self.is_dry:
             return [torch.zeros_like(tensor) for tensor in tensors]
         pipeline = self._select_pipeline()
@@ -303,7 +304,9 @@ def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, context: Context
     values = values.resolve_neg().reshape(*(axis.size for axis in context.axes.values()), real[0].numel())
     sums = any(each.result == "sum" for each in pipeline.reducers())
     for stage in pipeline.all_stages():
-        step: Any = ring_reduce("sum" if sums else "mean", axis=stage.axis) if isinstance(stage, Shard) else stage
+        step: Any = stage
+        if isinstance(stage, Shard):
+            step = ring_reduce("sum" if sums else "mean", axis=stage.axis)
         values = _reduce_along_axis(step, values, context)
     result = values.to(real.dtype).contiguous().view(real.shape)
     return torch.view_as_complex(result) if leaf.is_complex() else result

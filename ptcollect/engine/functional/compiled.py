@@ -64,7 +64,9 @@ def record(
     pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], others: Sequence[object] = ()
 ) -> tuple[Any, State]:
     """Record a `Pipeline.update` call in the graph that is being traced. `others` are further arguments to check."""
-    in_dynamo, state, group = torch.compiler.is_dynamo_compiling(), state or {}, options.get("group")
+    in_dynamo = torch.compiler.is_dynamo_compiling()
+    state = state or {}
+    group = options.get("group")
     options = {**options, "group": None, "donate": False}
     if not torch.is_grad_enabled():
         options["differentiable"] = False
@@ -187,7 +189,8 @@ def _register(
     _calls[key] = [weakref.ref(each, lambda _: _calls.pop(key, None)) for each in objects], layout
     with suppress(PipelineError):  # the engine raises it again, and tells the other ranks
         if has_per_rank_entries(pipeline.checked_state(state), pipeline._saved_keepers):
-            owner = position(axes_of(group) if pipeline.needs_group or options.get("weight") is not None else {})
+            uses_group = pipeline.needs_group or options.get("weight") is not None
+            owner = position(axes_of(group) if uses_group else {})
     return key, owner, obstacle
 
 
@@ -207,7 +210,15 @@ def _pack(leaves: list[Any]) -> tuple[list[Tensor], list[Any]]:
 def _unpack(tensors: list[Tensor], integers: list[int]) -> Callable[[str], Any]:
     """Return a function that reads the next leaf of a given kind from the results of `_pack`."""
     tensor, integer = iter(tensors), iter(integers)
-    return lambda kind: next(integer) if kind == "int" else next(tensor) if kind == "tensor" else next(tensor).item()
+
+    def read_leaf(kind: str) -> Any:
+        if kind == "int":
+            return next(integer)
+        if kind == "tensor":
+            return next(tensor)
+        return next(tensor).item()  # `_pack` has made a tensor of a float
+
+    return read_leaf
 
 
 def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:
@@ -222,13 +233,15 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
         )
         raise PipelineError(obstacle or gone)
     references, layout = _calls[key]
-    pipeline, group = references[0](), references[1]() if references[1:] else None
+    pipeline = references[0]()
+    group = references[1]() if len(references) > 1 else None
     tree, state, options = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
     if any(isinstance(leaf, _NUMBERS) for leaf in optree.tree_leaves(tree, namespace=NAMESPACE)):
         obstacle = f"a pipeline call in a compiled graph cannot return a Python number; pass a tensor, or {_OUTSIDE}"
     tree = _Refusal(obstacle) if obstacle else tree
     # `make_fx` can vary these two only as tensors.
-    numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
+    scale = options.get("loss_scale")
+    numbers = {"loss_scale": scale.item()} if isinstance(scale, Tensor) else {}
     step = {"step": int(state["step"])} if "step" in state else {}
     run_options: RunOptions = options | numbers | {"group": group}
     outcome = _run_engine(pipeline, tree, (state | step) or None, run_options)

@@ -160,7 +160,8 @@ class Move(Pipeline):
     consensus = False
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        for path in context.structure.dtensors if context.structure else ():
+        if context.structure and context.structure.dtensors:
+            path = next(iter(context.structure.dtensors))
             raise PipelineError(f"{self.name}: leaf {path!r} is a DTensor; pass its .to_local()")
         return {context.axis(self.axis, self.name): paths}
 
@@ -221,10 +222,8 @@ class Move(Pipeline):
 
     def move_stacked(self, path: str, leaf: Tensor, context: Context) -> Tensor:
         """Return the result without a codec, for a `leaf` whose first dim is the virtual rank."""
-        sizes, dim = (
-            [each.size for each in context.axes.values()],
-            [*context.axes].index(context.axis(self.axis, self.name)),
-        )
+        sizes = [each.size for each in context.axes.values()]
+        dim = [*context.axes].index(context.axis(self.axis, self.name))
         rows = torch.vmap(lambda own: self.split_leaf(path, own, sizes[dim]))(leaf)
         by_axis = torch.unflatten(rows, 0, sizes).movedim((dim, len(sizes)), (0, 1))
         received = self.send_stacked(by_axis).movedim((0, 1), (dim, len(sizes))).flatten(0, len(sizes) - 1)

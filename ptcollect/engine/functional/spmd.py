@@ -294,7 +294,9 @@ class _Pickler(pickle.Pickler):
         self._storages: dict[tuple[torch.device, int, int], Tensor] = {}  # pickle writes one object only once
 
     def reducer_override(self, x: Any) -> Any:
-        is_plain = type(x) is Tensor and x.layout is torch.strided and not (x.is_quantized or x.is_nested or vars(x))
+        if type(x) is not Tensor or x.layout is not torch.strided:
+            return NotImplemented
+        is_plain = not (x.is_quantized or x.is_nested or vars(x))
         if not is_plain or x.is_meta or x.is_conj() or x.is_neg():
             return NotImplemented
         storage = x.untyped_storage()

@@ -134,7 +134,9 @@ def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, li
             "vmap: cannot infer the number of ranks, because no tensor argument is mapped over; pass a tensor with "
             "one row per rank, such as torch.arange(n)"
         )
-    dims = [dim if x.ndim else None for value, dim in zip(values, every_dim, strict=True) for x in list_tensors(value)]
+    dims: list[int | None] = []
+    for value, dim in zip(values, every_dim, strict=True):
+        dims.extend(dim if x.ndim else None for x in list_tensors(value))
     return *split_tensors(spec.unflatten(values)), dims, ranks
 
 
@@ -210,7 +212,8 @@ def open_containers(tree: Any, parents: tuple[int, ...] = ()) -> Any:
     def open_leaf(leaf: Any) -> Any:
         if not is_container(leaf) or id(leaf) in parents:  # a config may refer to the one that holds it
             return leaf
-        return opened if list_tensors(opened := open_object(leaf, parents)) else leaf
+        opened = open_object(leaf, parents)
+        return opened if list_tensors(opened) else leaf
 
     return optree.tree_map(open_leaf, adopt_containers(tree), namespace=NAMESPACE)
 

@@ -147,7 +147,8 @@ def simulate(
     network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
     same: RunOptions = {"loss_scale": loss_scale, "missing": missing, "check": check}
     given: list[RunOptions] = [{**same, "weight": None if weights is None else weights[r]} for r in range(n)]
-    options = [read_options(pipeline, each) for each in (given if params is None else map(add_params, given, params))]
+    given_with_params = given if params is None else map(add_params, given, params)
+    options = [read_options(pipeline, each) for each in given_with_params]
     calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
     if link is None:
         if codec_speed is not None:
@@ -202,7 +203,8 @@ def _run_on_link(
     found = _run(ranks, clock)
     if speeds is not codec_speed:  # `plan` passes `Speeds`, and warns itself
         speeds.warn_of_unlisted_codecs("simulate")
-    seconds, stages = [rank.time for rank in ranks], [dict(rank.stages) for rank in ranks]
+    seconds = [rank.time for rank in ranks]
+    stages = [dict(rank.stages) for rank in ranks]
     host = [rank.host_seconds for rank in ranks]
     return Simulation(**found, seconds=seconds, stages=stages, timeline=clock.timeline, host_seconds=host)
 

@@ -33,7 +33,11 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     """
     buffers = {name: each for name, each in buffers_of(module).items() if copies or each.is_floating_point()}
     if choice is None:
-        excluded = (find_ignored(module) | (set() if copies else _find_rank_local(module))) if buffers else set()
+        if not buffers:
+            return {}
+        excluded = find_ignored(module)
+        if not copies:
+            excluded |= _find_rank_local(module)
         return {name: each for name, each in buffers.items() if id(each) not in excluded}
     if isinstance(choice, bool):
         return buffers if choice else {}
@@ -94,10 +98,11 @@ def _find_pruning_masks(module: nn.Module) -> set[int]:
 def drop_buffers_of(module: nn.Module, ids: Collection[int], buffers: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return `buffers` without those of the parts of `module` that have only parameters with one of `ids`."""
     dropped = set[int]()
-    for part in module.modules() if ids and buffers else ():
-        own = set(map(id, part.parameters()))
-        if own and own.issubset(ids):
-            dropped.update(map(id, part.buffers()))
+    if ids and buffers:
+        for part in module.modules():
+            own = set(map(id, part.parameters()))
+            if own and own.issubset(ids):
+                dropped.update(map(id, part.buffers()))
     return {name: each for name, each in buffers.items() if id(each) not in dropped}
 
 

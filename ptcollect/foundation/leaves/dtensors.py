@@ -97,5 +97,9 @@ def _find_ranks_by_dim(
         if mesh.size(dim) > 1:
             index = tuple(slice(None) if i == dim else at for i, at in enumerate(coordinate))
             ranks = frozenset(mesh.mesh[index].tolist())
-            (replicated if placement.is_replicate() else sharded)[names[dim] if names else str(dim)] = ranks
+            name = names[dim] if names else str(dim)
+            if placement.is_replicate():
+                replicated[name] = ranks
+            else:
+                sharded[name] = ranks
     return sharded, replicated

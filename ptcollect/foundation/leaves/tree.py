@@ -127,8 +127,9 @@ def adopt_containers(tree: Any) -> Any:
 
 def _refuse_tensor_keys(tree: Any) -> None:
     def check(node: Any) -> bool:
-        for key in node if isinstance(node, dict) else ():
-            _name_key(key)
+        if isinstance(node, dict):
+            for key in node:
+                _name_key(key)
         return False
 
     optree.tree_leaves(tree, is_leaf=check, namespace=NAMESPACE)
@@ -166,7 +167,10 @@ def _adopt_torch_node(kind: type) -> bool:
 
 def _lists_fields(container: Any, children: Any, context: Any) -> bool:
     """Return whether `context` is that of ``register_dataclass``: the names of `children`, and of the None fields."""
-    if not (is_dataclass(container) and type(context) is list and list(map(type, context)) == [list, list]):
+    if not is_dataclass(container):
+        return False
+    is_pair_of_lists = type(context) is list and list(map(type, context)) == [list, list]
+    if not is_pair_of_lists:
         return False
     are_fields = all(isinstance(name, str) and hasattr(container, name) for name in context[0] + context[1])
     return are_fields and len(context[0]) == len(children)

@@ -199,7 +199,10 @@ def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
         PipelineError: it belongs to another rank or world size.
     """
     saved_rank, saved_ranks = state.get("rank", ANY), state.get("ranks", ANY)
-    owner = rank if saved_rank == ANY else saved_rank, ranks if saved_ranks == ANY else saved_ranks
+    owner = (
+        rank if saved_rank == ANY else saved_rank,
+        ranks if saved_ranks == ANY else saved_ranks,
+    )
     if owner != (rank, ranks):
         raise PipelineError(
             f"this state belongs to rank {owner[0]} of {owner[1]}, but was passed to rank {rank} of {ranks}; each rank "

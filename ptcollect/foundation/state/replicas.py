@@ -57,13 +57,16 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = Tr
         replica: State = shared or read_slot(saved, rank)[_KEY]
         return replica
 
-    own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
+    own = range(slot.rank, saved["ranks"], slot.ranks)
+    filled = [0] if shared else list_filled(saved)
     if is_from_first_rank(saved, own):
         if warns:
             warn_of_first_rank(saved)
         return Replicas(saved["step"], saved["ranks"], [read(0)], {})
     other = next((rank for rank in (slot.rank % saved["ranks"], 0) if rank in filled), None)
-    return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
+    entries = [read(rank) for rank in own]
+    stand_in = {} if own or other is None else read(other)
+    return Replicas(saved["step"], saved["ranks"], entries, stand_in)
 
 
 def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
@@ -73,8 +76,11 @@ def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
     torch.distributed.checkpoint keeps only one rank's copy.
     """
     parts = [open_checkpoint(checkpoint[key], shard) for key in ("replicas", "pipeline") if checkpoint.get(key)]
-    slots: list[Any] = [parts[0].get(name_slot(rank)) or () for rank in (slot.rank, *range(parts[0]["ranks"]))]
-    return [*(each[1]["step"] for each in slots if each[1:]), *(part["step"] for part in parts if "step" in part)]
+    ranks = (slot.rank, *range(parts[0]["ranks"]))
+    slots: list[Any] = [parts[0].get(name_slot(rank)) or () for rank in ranks]
+    rank_steps = [each[1]["step"] for each in slots if len(each) > 1]
+    shared_steps = [part["step"] for part in parts if "step" in part]
+    return rank_steps + shared_steps
 
 
 def list_saved_weights(checkpoint: State) -> list[State]:

@@ -257,10 +257,12 @@ def connect_gloo(
     interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
     places = [listen] if listen else [{"interface": name} for name in interfaces]
     mode = {"lazy_init": lazily} if can_connect_lazily() else {}
-    devices = [kind.create_device(**place, **mode) for place in places[: 1 if lazily else None]]
+    used_places = places[:1] if lazily else places
+    devices = [kind.create_device(**place, **mode) for place in used_places]
     devices = devices or [kind.create_default_device(**mode)]
     options = _part("distributed.ProcessGroupGloo._Options", "use a build of torch that has gloo")()
-    options._timeout, options._devices = timeout, [device for device in devices for _ in range(copies)]
+    options._timeout = timeout
+    options._devices = [device for device in devices for _ in range(copies)]
     return kind(store, rank, size, options)
 
 

@@ -37,6 +37,8 @@ def register_tensor_hook(param: Any, hook: Callable[..., Any], *, first: bool = 
     """Call ``param.register_hook(hook)``. With `first`, `hook` runs before the hooks that were registered earlier."""
     handle: RemovableHandle = param.register_hook(unserializable_hook(hook))  # type: ignore[no-untyped-call]
     own_hooks[handle.id] = hook
-    for key in list(param._backward_hooks)[:-1] if first else ():  # autograd ignores the order of `move_to_end`
-        param._backward_hooks[key] = param._backward_hooks.pop(key)
+    if first:
+        # Autograd ignores the order of `move_to_end`, so the earlier hooks are inserted again.
+        for key in list(param._backward_hooks)[:-1]:
+            param._backward_hooks[key] = param._backward_hooks.pop(key)
     return handle
