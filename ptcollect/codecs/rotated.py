@@ -141,7 +141,8 @@ class _Rotated(Placing):
             if count:
                 columns = x.view(-1, width)[:, start : start + size * count].view(-1, count, size).permute(2, 0, 1)
                 dim = 1 if columns.shape[1] > count else 2
-                yield from columns.tensor_split(min(columns.shape[dim], -(-columns.numel() // get_step(x, _ROOM))), dim)
+                sections = -(-columns.numel() // get_step(x, _ROOM))
+                yield from columns.tensor_split(min(columns.shape[dim], sections), dim)
                 start += size * count
             size //= 2
 

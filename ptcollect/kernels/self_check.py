@@ -218,13 +218,17 @@ def _draw_samples(numel: int) -> Tensor:
 def _build_hop(variant: gpu.Variant, samples: Tensor, device: torch.device) -> Hop:
     def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
         # A row in one tensor is addressed in another way, so every other operand is left whole.
-        pieces = samples[index].tensor_split([] if index % 2 else [gpu.VECTOR if variant.vectorized else 1, 700])
+        first_cut = gpu.VECTOR if variant.vectorized else 1
+        cuts = [] if index % 2 else [first_cut, 700]
+        pieces = samples[index].tensor_split(cuts)
         return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in pieces))
 
     hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, unit=3.0)
     hop.divisor = 0.75 if variant.divides else 1.0
-    hop.carried, hop.carried_scale = scatter(1) if variant.carried else None, 2.0
-    hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual
+    hop.carried = scatter(1) if variant.carried else None
+    hop.carried_scale = 2.0
+    hop.residual = scatter(2) if variant.residual else None
+    hop.adds_residual = variant.adds_residual
     hop._waits = variant.waits
     hop.out = scatter(3, variant.out) if variant.out else None
     return hop

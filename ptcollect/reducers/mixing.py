@@ -52,7 +52,8 @@ def _find_isolated_ranks(options: Mapping[str, Any], ranks: int) -> Tensor:
 
 def _find_edges(options: Mapping[str, Any], ranks: int) -> tuple[Tensor, Tensor, Tensor]:
     topology = options["topology"]
-    step = options["step"] % period if (period := topology.period(ranks)) else options["step"]
+    period = topology.period(ranks)
+    step = options["step"] % period if period else options["step"]
     return call_cached(_list_edges, topology, ranks, step, options.get("step_size", 1.0))
 
 
@@ -65,11 +66,10 @@ def _list_edges(topology: Topology, ranks: int, step: int, step_size: float) -> 
         for peer, weight in original.neighbours(ranks, step, rank).weights.items():
             target, source = (rank, peer) if original is topology else (peer, rank)
             rows[target][source] = rows[target].get(source, 0.0) + step_size * weight
-    return (
-        torch.tensor([peer for row in rows for peer in row], device="cpu"),
-        torch.tensor([0, *itertools.accumulate(map(len, rows[:-1]))], device="cpu"),
-        torch.tensor([weight for row in rows for weight in row.values()], dtype=torch.float64, device="cpu"),
-    )
+    senders = torch.tensor([peer for row in rows for peer in row], device="cpu")
+    offsets = torch.tensor([0, *itertools.accumulate(map(len, rows[:-1]))], device="cpu")
+    weights = torch.tensor([weight for row in rows for weight in row.values()], dtype=torch.float64, device="cpu")
+    return senders, offsets, weights
 
 
 def _mix_encoded(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:

@@ -99,7 +99,8 @@ class Trial:
     def check_agreement(self, run: Simulation, step: int) -> None:
         pipeline, keepers = self.pipeline, self.pipeline._saved_keepers
         sending = {stage.axis for stage in pipeline._traits.senders}
-        if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
+        axes = self.axes or ()
+        if len(axes) > 1 and (pipeline.uneven or sending != set(axes)):
             return  # ranks along another dim are meant to differ
         # At some steps only some leaves are averaged, and integers never are where it works on parameters.
         senders = [each for each in pipeline.walk() if each.communicates]
@@ -132,7 +133,8 @@ class Trial:
             "a run resumed from a checkpoint differs from the original; check `merges` of the custom stage",
         )
         if self.axes is None and self.pipeline.consensus:  # a topology may exist for one world size only
-            for size in (self.ranks + 1, 2 * self.ranks) if self.nodes is None else (2 * self.ranks,):
+            sizes = (self.ranks + 1, 2 * self.ranks) if self.nodes is None else (2 * self.ranks,)
+            for size in sizes:
                 if all(_accepts_size(stage, size) for stage in self.pipeline.reducers()):
                     note = (
                         f"check_pipeline resumed a checkpoint of {self.ranks} ranks on {size}; if a reducer needs "

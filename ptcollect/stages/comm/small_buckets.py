@@ -28,7 +28,10 @@ def plan_small_buckets(
 ) -> tuple[BucketSpec, ...]:
     """Pack the small leaves of each dtype and backend, or only those `among` some paths. It is a `Wire.bucketize`."""
     leaves = tree.values()
-    kinds = tuple(zip(map(Tensor.numel, leaves), map(_get_dtype, leaves), map(_get_device, leaves), strict=True))
+    numels = map(Tensor.numel, leaves)
+    dtypes = map(_get_dtype, leaves)
+    devices = map(_get_device, leaves)
+    kinds = tuple(zip(numels, dtypes, devices, strict=True))
     return _plan_buckets(tuple(tree), kinds, streamed, among)
 
 
