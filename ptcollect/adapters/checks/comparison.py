@@ -7,6 +7,7 @@ first one posts samples, the others compare theirs with these, and all wait a fe
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -42,7 +43,8 @@ class Comparison:
         """Return a name in `tensors` that differs on a rank with the same `occasion`. This waits for the device."""
         if not (self._prefix and tensors and dist.is_initialized()):
             return None
-        names = list(tensors)[:: -(-len(tensors) // _TENSORS)]
+        stride = math.ceil(len(tensors) / _TENSORS)
+        names = list(tensors)[::stride]
         # A rank may hold another tensor, or another shard of it, under the same name.
         labels = {f"{name} {tensors[name].shape} {shard_of([tensors[name]])}": name for name in names}
         samples = {label: _sample(tensors[name]) for label, name in labels.items()}

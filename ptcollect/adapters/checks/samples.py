@@ -6,6 +6,7 @@ grow with the model. A check can therefore miss what happens only to other param
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -24,7 +25,8 @@ _WITNESSES = 8
 def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
     """Choose up to `count` trainable `params` to monitor, evenly spaced and starting from the last parameter."""
     usable = [param for param in params if param.requires_grad and is_samplable(param)]
-    return usable[:: -max(-(-len(usable) // count), 1)]
+    stride = max(math.ceil(len(usable) / count), 1)
+    return usable[::-stride]
 
 
 def is_samplable(param: Tensor) -> bool:

@@ -115,7 +115,9 @@ class ModelLayout:
             shards = ranks_of(None if fsdp.sharding_strategy.name == "NO_SHARD" else fsdp.process_group)
             replicas = ranks_of(fsdp1_replicate_group(fsdp))
             yield Wrapper("FullyShardedDataParallel", fsdp, fsdp.parameters, replicas, shards)
-        for unit in self.units.values() if any(map(is_dtensor, self.parameters.values())) else ():
+        if not any(map(is_dtensor, self.parameters.values())):  # FSDP2's shards are DTensors
+            return
+        for unit in self.units.values():
             yield Wrapper("FSDP", unit, unit.list_shards, ranks_of(unit.replicate_group), ranks_of(unit.shard_group))
 
     @property
@@ -140,7 +142,9 @@ class ModelLayout:
             inside = {id(p): p for each in fsdp_modules(self.module).values() for p in each.parameters()}
             shards = {id(shard) for unit in self.units.values() for shard in unit.list_shards()}
             plain = {key for key in inside.keys() - shards if not is_dtensor(inside[key])}
-            ids = (ids | (inside.keys() - (plain and plain & find_added(self.module)))) - shards
+            added = plain & find_added(self.module) if plain else set()
+            # What a unit's module holds, but the unit does not shard, was ignored, unless it was added later.
+            ids = (ids | (inside.keys() - added)) - shards
         return frozenset(name for name, param in self.parameters.items() if id(param) in ids)
 
     @cached_property
