@@ -42,8 +42,9 @@ def test_the_first_page_of_the_site_is_the_readme_with_links_that_work_there():
 def test_the_readme_explains_every_stage_of_its_programs():
     chains = "\n".join(re.findall(r"pc\.chain\((.*)\)", OPENING + TRAIN))
     stages = set(re.findall(r"pc\.(\w+\(.*?\))", chains))
-    assert stages == set(re.findall(r"^\| `(\w+\(.*?\))` \|", TEXT, re.MULTILINE))
-    assert stages == set(re.findall(r"^    (\w+\(\S*\))  ", pc.__doc__, re.MULTILINE)), "help(ptcollect) has the same"
+    explained = set(re.findall(r"^\| `(\w+\(.*?\))` \|", TEXT, re.MULTILINE))
+    assert stages == explained - {"all_to_all_avg()", "ring_reduce()"}, "they use the reducer that the page recommends"
+    assert explained == set(re.findall(r"^    (\w+\(\S*\))  ", pc.__doc__, re.MULTILINE)), "help(ptcollect) has the same"
 
 
 def test_the_opening_runs_as_a_script(tmp_path):

@@ -80,7 +80,8 @@ def run_on_core(core, program, *launcher):
 
 
 def test_the_readme_prints_its_outputs_without_the_optional_parts(core):
-    output = run_on_core(core, "".join(block.text for block in read_blocks(readme.README, "python")))
+    program = "".join(block.text for block in read_blocks(readme.README, "python"))
+    output = run_on_core(core, f"import torch._dynamo\n{program}")  # once, and not in each rank's `torch.func.grad`
     for block in read_blocks(readme.README, "output"):
         assert block.text in output
 
