@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar
 
 import torch
+from torch.torch_version import TorchVersion
 
 from ptcollect.foundation.tracebacks import drop_internal_frames
 
@@ -21,7 +22,11 @@ _REASON = (
     "chain, init, start, pc.vmap, simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
 _DISABLE_OPTIONS = {"reason": _REASON} if "reason" in inspect.signature(torch.compiler.disable).parameters else {}
-_get_frame_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", object)  # or assume one
+_get_frame_callback: Callable[[], object] = object  # assumes that a callback is set, which costs only time
+# In torch 2.6, each call of this function releases a reference that it does not own, until the process crashes.
+# 2.13 is the oldest release on which a test shows that it does not.
+if TorchVersion(torch.__version__) >= "2.13":
+    _get_frame_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", object)
 
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:

@@ -1,7 +1,10 @@
 """A feature that needs a newer torch raises before the first step and names that release. From then on, it works."""
 
 import contextlib
+import sys
 import warnings
+from itertools import pairwise
+from statistics import median
 
 import pytest
 import torch
@@ -65,3 +68,15 @@ def test_a_rank_that_skips_a_batch_and_logs_does_not_hang_a_round(rank, n):
     train(model, optimizer, range(6), step_and_log)
     handle.finish()
     assert_close(model, train_reference(n, 6, {1: [2]}, (4,), step_unless_bad).models[0])
+
+
+def test_a_step_releases_no_reference_that_it_does_not_own():
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)  # imports the compiler
+    pc.attach("sqrt8", model, optimizer)
+    counts = []
+    for _ in range(300):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        counts.append(sys.getrefcount(None))
+    assert median(after - before for before, after in pairwise(counts)) >= 0
