@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -66,7 +66,14 @@ def refuse_saved_state(handle: Attachment, folder: Path, record: SaveRecord | No
         )
 
 
-def load_state(handle: Attachment, state: State, *, is_alone: bool = False, is_partial: bool = False) -> None:
+def load_state(
+    handle: Attachment,
+    state: State,
+    *,
+    is_alone: bool = False,
+    is_partial: bool = False,
+    stored: Container[str] | None = None,
+) -> None:
     """Load `state`, but keep the weights and settings that the user has changed.
 
     Unless `is_alone`, all ranks must call this.
@@ -76,6 +83,7 @@ def load_state(handle: Attachment, state: State, *, is_alone: bool = False, is_p
         state: what its ``state_dict`` returned.
         is_alone: whether this rank trains without the other ranks of the world.
         is_partial: whether some ranks have not saved, so that the model may be an average with unknown weights.
+        stored: the names of the tensors in the checkpoint's model, if the framework tells them.
     """
     if not runs_on_weights(handle.pipeline):
         handle.load_state_dict(state)
@@ -86,7 +94,8 @@ def load_state(handle: Attachment, state: State, *, is_alone: bool = False, is_p
     tensors = _select_weights(handle)
     samples = [sample_weights(weights, tensors) for weights in list_saved_weights(state.get("replicas", {}))]
     samples = [sample for each in gather(samples) for sample in each]
-    edited = [] if is_partial else list_outside(sample_weights(tensors, tensors), samples)
+    differing = [] if is_partial else list_outside(sample_weights(tensors, tensors), samples)
+    edited = _select_loaded(differing, tensors, stored)
     values = {name: local(tensors[name]).detach().to("cpu", copy=True) for name in edited}
     handle.load_state_dict(state)
 
@@ -95,6 +104,15 @@ def load_state(handle: Attachment, state: State, *, is_alone: bool = False, is_p
         local(tensors[name]).detach().copy_(value)
     handle._note_edits(edited)
     settings.restore_edits(gather(Settings(optimizers, schedulers).texts))
+
+
+def _select_loaded(names: list[str], tensors: Leaves, stored: Container[str] | None) -> list[str]:
+    """Return those `names` whose tensors come from the checkpoint. The others still have their initial values."""
+    if stored is not None:
+        return [name for name in names if name in stored]
+    # The checkpoint of an adapter leaves out the buffers and the frozen parameters of the other layers.
+    layers = {name.rpartition(".")[0] for name in names if tensors[name].requires_grad}
+    return [name for name in names if name.rpartition(".")[0] in layers]
 
 
 def _wrap_in_list(value: Any) -> list[Any]:

@@ -68,6 +68,43 @@ def check_a_resume_continues_from_a_checkpoints_edited_model(folder):
     assert (trainer.model.layers[2].bias - 100).abs().max() < 10
 
 
+def check_a_buffer_that_the_checkpoints_model_omits_comes_from_the_state(folder):
+    class OmitsBuffers(transformers.Trainer):
+        def _save(self, output_dir=None, state_dict=None):
+            super()._save(output_dir, {name: x.detach() for name, x in self.model.named_parameters()})
+
+    def count_batches(checkpoint=None):
+        def count(module, inputs):
+            module.running_count.add_(1)
+
+        trainer = make_trainer(folder / str(bool(checkpoint)), "diloco", trainer_class=OmitsBuffers)
+        trainer.model.register_buffer("running_count", torch.zeros(1))
+        trainer.model.register_forward_pre_hook(count)
+        trainer.model._keys_to_ignore_on_save = None  # which the Trainer reads if a checkpoint lacks keys
+        train(trainer, checkpoint)
+        return trainer.model.running_count.item()
+
+    assert count_batches() == count_batches(folder / "False" / "checkpoint-4") > 0
+
+
+@cases(edit=("omit", "shift"))
+def check_lightning_takes_only_the_weights_of_the_checkpoints_model_for_edits(folder, edit):
+    def change_bias(checkpoint):
+        bias = checkpoint["state_dict"].pop("net.layers.2.bias")
+        if edit == "shift":
+            checkpoint["state_dict"]["net.layers.2.bias"] = bias + 100
+
+    saver = ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1)
+    expected = fit_weights(lightning.SyncCallback(DILOCO), saver, max_epochs=3)
+    with mock.patch.object(pl.LightningModule, "strict_loading", False):
+        options = {"checkpoint": folder / "step=6.ckpt", "edit": change_bias, "max_epochs": 3}
+        resumed = fit_weights(lightning.SyncCallback(DILOCO), **options)
+    if edit == "omit":
+        assert torch.equal(resumed, fit_weights(lightning.SyncCallback(DILOCO), **options | {"edit": None}))
+    else:
+        assert (resumed - expected).abs().max() > 90
+
+
 def check_a_checkpoint_that_was_converted_to_bf16_resumes_without_a_warning(folder):
     class SavesBf16(transformers.Trainer):
         def _save(self, output_dir=None, state_dict=None):
