@@ -109,3 +109,11 @@ def test_what_an_evaluation_hook_writes_into_a_buffer_stays(rank, n, is_framewor
     assert model.pointer == (15 if is_framework else 10 + rank)
     assert model[1].running_mean.tolist() == pytest.approx(own["1.running_mean"].tolist(), abs=0)
     handle.finish()
+
+
+@on_ranks(2)
+def test_finish_leaves_a_sparse_integer_buffer_alone(rank, n):
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("edges", (1 + rank) * torch.eye(2, dtype=torch.int64).to_sparse())
+    pc.attach("sqrt8", model, replicas="trust").finish()
+    assert model.edges.to_dense().tolist() == [[1 + rank, 0], [0, 1 + rank]]

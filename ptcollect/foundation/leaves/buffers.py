@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
 
+import torch
 from torch import Tensor, nn
 
 from ptcollect.foundation.leaves.modules import buffers_of
@@ -31,7 +32,11 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
         TypeError: `choice` is not a `BufferChoice`.
         ValueError: a pattern matches no buffer.
     """
-    buffers = {name: each for name, each in buffers_of(module).items() if copies or each.is_floating_point()}
+    buffers = {}
+    for name, each in buffers_of(module).items():
+        is_copyable = copies and each.layout == torch.strided
+        if each.is_floating_point() or is_copyable:
+            buffers[name] = each
     if choice is None:
         if not buffers:
             return {}
