@@ -12,6 +12,7 @@ LINK_TITLES = {
     "2500mbit": "2.5 Gbit/s",
     "1gbit": "1 Gbit/s",
     "500mbit": "500 Mbit/s",
+    "300mbit": "300 Mbit/s",
     "200mbit": "200 Mbit/s",
 }
 FROM_SCRATCH = {

@@ -39,7 +39,7 @@ from benchmarks.sync.fast_links import WARMUP, format_times
 
 ONE_RANK = "one rank"
 CONTENDERS = (ONE_RANK, *RIVALS, "dense", "sqrt8", "sqrt5", "sqrt4", "int4", "low_rank")
-LINKS = ("loopback", "2500mbit", "1gbit", "500mbit", "200mbit")
+LINKS = ("loopback", "2500mbit", "1gbit", "500mbit", "300mbit", "200mbit")
 BATCH_SIZE = 2  # sequences per rank
 CLASSIFIER, TRANSLATOR = "distilbert/distilbert-base-uncased", "google-t5/t5-small"
 OTHER_CONTENDERS = (ONE_RANK, "stock_bf16", "sqrt8", "sqrt5", "sqrt4")

@@ -21,7 +21,7 @@ class MemberEdits(LoopEdits):
     """Finds the edits and the loads of `params`, which belong to `module`."""
 
     def __init__(self, module: nn.Module, params: Leaves) -> None:
-        super().__init__(params)
+        super().__init__(module, params)
         self._sent: set[str] = set()
         """The edited parameters of the round in flight, and of those that have failed."""
         self._hooks = ExitStack()

@@ -44,7 +44,7 @@ def test_the_readme_explains_every_stage_of_its_programs():
     stages = set(re.findall(r"pc\.(\w+\(.*?\))", chains))
     explained = set(re.findall(r"^\| `(\w+\(.*?\))` \|", TEXT, re.MULTILINE))
     assert stages == explained - {"all_to_all_avg()", "ring_reduce()"}, "they use the reducer that the page recommends"
-    assert explained == set(re.findall(r"^    (\w+\(\S*\))  ", pc.__doc__, re.MULTILINE)), "help(ptcollect) has the same"
+    assert explained == set(re.findall(r"^    (\w+\(\S*\))  ", pc.__doc__, re.MULTILINE)), "help(pc) has the same"
 
 
 def test_the_opening_runs_as_a_script(tmp_path):

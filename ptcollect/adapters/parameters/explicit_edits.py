@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -11,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.adapters.checks.samples import is_samplable
+from ptcollect.adapters.holders import hold_handle, release_handle
 from ptcollect.adapters.parameters.edit_rounds import EditVotes, average_edited, drop_state, has_global_weights
 from ptcollect.adapters.parameters.loop_edits import LoopEdits
 from ptcollect.adapters.parameters.sampler import Sampler
@@ -27,13 +29,14 @@ _FIRST_UPDATES = 16  # times the second update
 _FIRST_SHARE = 0.1  # of the weights
 
 _by_module: Any = WeakIdKeyDictionary()
+"""Weak references to the records. Only the module holds its record, because a parameter's hook may refer to it."""
 
 
 class ExplicitEdits(LoopEdits):
     """The edits of a module that `sync_params` synchronizes with `pipeline`."""
 
-    def __init__(self, pipeline: Pipeline) -> None:
-        super().__init__({})
+    def __init__(self, pipeline: Pipeline, module: nn.Module) -> None:
+        super().__init__(module, {})
         self.pipeline = pipeline
         self._votes: EditVotes | None = None
         self._first_changes: dict[int, Tensor] = {}
@@ -73,7 +76,8 @@ class ExplicitEdits(LoopEdits):
             self._votes = EditVotes("sync_params", pipeline, self.edits, group, check)
         # The engine has yet to check a state that is new or loaded.
         is_whole = not is_consolidated(state) and all(key in state for key in pipeline.by_state_key)
-        if step == 0 and is_whole:
+        # If each call is a round, any number of optimizer steps may precede the first.
+        if step == 0 and is_whole and pipeline.quiet(0):
             self._note_first_changes(params, state)
         self.judge_writes()
         self._votes.announce(step)
@@ -109,16 +113,25 @@ class ExplicitEdits(LoopEdits):
 
 def find_explicit_edits(pipeline: Pipeline, module: nn.Module) -> ExplicitEdits | None:
     """Return the record of the edits of `module`; None if `pipeline` needs none."""
-    record: ExplicitEdits | None = _by_module.get(module)
+    record = _get_record(module)
     if record is not None and (record.pipeline is pipeline or record.pipeline == pipeline):
         return record
     if pipeline.works_on != "parameters" or not has_global_weights(pipeline):
         return None
-    record = _by_module[module] = ExplicitEdits(pipeline)
+    if record is not None:
+        release_handle(module, record)
+    record = ExplicitEdits(pipeline, module)
+    hold_handle(module, record)
+    _by_module[module] = weakref.ref(record)
     return record
+
+
+def _get_record(module: nn.Module) -> ExplicitEdits | None:
+    reference: weakref.ref[ExplicitEdits] | None = _by_module.get(module)
+    return None if reference is None else reference()
 
 
 def ignore_call(module: nn.Module | None) -> AbstractContextManager[None]:
     """Surround what `sync_params` writes into `module`, which is no edit, whatever the pipeline."""
-    record: ExplicitEdits | None = None if module is None else _by_module.get(module)
+    record = None if module is None else _get_record(module)
     return nullcontext() if record is None else record.edits.ignore_writes()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch import nn
+
 from ptcollect.adapters.checks.samples import is_samplable
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.edits import Edits
@@ -16,9 +18,9 @@ class LoopEdits(StepListener):
     Without an optimizer, nothing tells an edit from an update.
     """
 
-    def __init__(self, params: Leaves) -> None:
+    def __init__(self, module: nn.Module, params: Leaves) -> None:
         super().__init__()
-        self.edits = Edits()
+        self.edits = Edits(module)
         self.step = 0
         """The number of the loop's next call."""
         self._params: Leaves = {}
@@ -28,6 +30,10 @@ class LoopEdits(StepListener):
         """Whether a whole step has shown which parameters they hold. Until then, all are watched."""
         self._stepped: set[int] = set()
         """The ids of the optimizers that have stepped since the samples were last judged."""
+        self._optimizer_count = 0
+        """How many optimizers have shared the last step."""
+        self._lacks_sample = False
+        """Whether an optimizer has stepped since the last sample."""
         self.follow_parameters(params)
 
     def follow_parameters(self, params: Leaves) -> None:
@@ -49,15 +55,25 @@ class LoopEdits(StepListener):
             self._held_ids |= held_ids
             self._watch()
         if not self._stepped or id(optimizer) in self._stepped:  # several optimizers share one step
-            self._stepped = set()
+            if self._stepped:
+                self._end_shared_step()
             self.edits.begin_step(self.step)
         self._stepped.add(id(optimizer))
 
     def after_step(self, optimizer: Any) -> None:
         if len(self._stepped) == 1:
             self.edits.end_step()
-        else:
+            return
+        # With an optimizer for each parameter, a sample of all after each would take quadratic time.
+        self._lacks_sample = len(self._stepped) < self._optimizer_count
+        if not self._lacks_sample:
             self.edits.extend_step()
+
+    def _end_shared_step(self) -> None:
+        if self._lacks_sample:  # fewer optimizers have stepped than in the step before
+            self.edits.extend_step()
+        self._optimizer_count = len(self._stepped)
+        self._stepped, self._lacks_sample = set(), False
 
     def note_call(self) -> None:
         """Record that the loop has completed a step."""
@@ -67,7 +83,8 @@ class LoopEdits(StepListener):
         if self._stepped and not self._knows_optimizers:
             self._knows_optimizers = True
             self._watch()
-        self._stepped = set()
+        if self._stepped:
+            self._end_shared_step()
 
     def judge_writes(self) -> None:
         """Judge what the loop has written since its last optimizer step, before a round."""
