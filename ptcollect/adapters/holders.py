@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Any
 
 from torch import nn
@@ -10,10 +11,10 @@ _HANDLES = "_ptcollect_handles"
 
 
 class _Handles(list[object]):
-    """A module's handles. Copies and pickles get an empty list, which loads without ptcollect."""
+    """A module's handles. Copies and pickles get an empty container, which loads without ptcollect."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return list, ()
+        return OrderedDict, ()  # unlike a list, this call is allowed under weights_only=True
 
 
 def hold_handle(module: nn.Module, handle: object) -> None:

@@ -1,6 +1,7 @@
 """Loops that write their weights as a part of training, or step in unusual ways, keep DiLoCo's outer step."""
 
 import gc
+import io
 import weakref
 from unittest import mock
 
@@ -48,6 +49,8 @@ def train_table(rank, use, kind, optimizer, edit=None):
         if step:  # sync_params does not see the first update, so it can take the write that follows for an edit
             functional.cross_entropy(model(ids), ids % 4).backward()
         optimizer.step()
+        if kind == "normalize first":
+            table.copy_(functional.normalize(table, dim=1))
         sync()
         if kind == "normalize":
             table.copy_(functional.normalize(table, dim=1))
@@ -60,6 +63,12 @@ def train_table(rank, use, kind, optimizer, edit=None):
 def test_keeping_the_norms_of_a_sparsely_updated_table_is_no_edit(rank, n, use, kind, optimizer):
     expected = flatten(train_table(rank, "tensors", kind, optimizer))
     assert torch.equal(flatten(train_table(rank, use, kind, optimizer)), expected)
+
+
+@on_ranks(2, optimizer=OPTIMIZERS)
+def test_normalizing_between_a_step_and_sync_params_is_no_edit(rank, n, optimizer):
+    expected = flatten(train_table(rank, "tensors", "normalize first", optimizer))
+    assert torch.equal(flatten(train_table(rank, "sync_params", "normalize first", optimizer)), expected)
 
 
 @on_ranks(2, use=("attach", "sync_params"), kind=("max_norm", "normalize"))
@@ -122,3 +131,12 @@ def test_sync_params_frees_a_model_whose_hook_refers_to_it(rank, n):
     reference = run_trial()
     gc.collect()
     assert reference() is None
+
+
+def test_a_whole_model_that_sync_params_has_seen_loads_with_weights_only():
+    model, file = nn.Linear(2, 2), io.BytesIO()
+    build_sync("sync_params", DILOCO, model, None)()
+    torch.save(model, file)
+    file.seek(0)
+    with torch.serialization.safe_globals([nn.Linear]):
+        assert torch.equal(torch.load(file, weights_only=True).weight, model.weight)
