@@ -23,6 +23,7 @@ from ptcollect.engine.call.control import Control, Reply
 from ptcollect.engine.call.metrics import Meter
 from ptcollect.engine.distributed.control import find_flags
 from ptcollect.engine.distributed.engine import prefetch_control
+from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.finite import all_finite
@@ -89,7 +90,10 @@ class EditVotes:
 
     def announce(self, step: int) -> None:
         """Start the vote in the background if `step` sends a delayed round."""
-        if self._is_needed and step >= self._first_step and sends_in_background(self._pipeline, step):
+        if not (self._is_needed and step >= self._first_step and sends_in_background(self._pipeline, step)):
+            return
+        # On a mesh with several dims, the step's own call would wait behind the vote. The round votes on arrival.
+        if len(axes_of(self._group)) == 1:
             self._replies[step] = self._start_vote(step)
 
     def _start_vote(self, step: int) -> Future[Reply]:

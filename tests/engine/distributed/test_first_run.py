@@ -31,7 +31,9 @@ def test_each_adapter_logs_one_line(rank, n, adapter):
         mock.patch.dict(os.environ, GROUP_RANK=str(rank), PTCOLLECT_CONNECTIONS="2", PTCOLLECT_SHARED_MEMORY="0"),
     ):
         Job(adapter, "sqrt8").train(3)
-    assert log.output == [
+    hints = [line for line in log.output if "weights=" in line]  # FSDP2's all-gather sends most of the bytes
+    assert adapter == "fsdp" or not hints
+    assert [line for line in log.output if line not in hints] == [
         (
             f'INFO:ptcollect:"sqrt8" is running: adapter={NAMES[adapter]}, ranks=2, nodes=2, '
             f"transport=sockets (up to 2 per peer), kernels={'C' if library.is_available() else 'eager'}"

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.engine.functional import collective
+from ptcollect.engine.simulation import simulate as simulation
 from ptcollect.foundation.state.formats import reset_owner
 from ptcollect.stages.comm import chunk as pieces
 
@@ -99,7 +99,7 @@ def compare(sync, ranks, *, batched=True, dtype=torch.float32, shapes=SHAPES, we
             return sync.update(tree, state, weight=weight if weights else None, **options)
 
         state = stack(states)
-        with mock.patch.object(collective, "simulate", wraps=pc.simulate) as simulator:
+        with mock.patch.object(simulation, "simulate", wraps=pc.simulate) as simulator:
             got = pc.vmap(step, axes=axes)(tree, state, torch.tensor(weights or [1.0] * ranks))
         assert simulator.called != batched
         assert_same((tree, state), (stack(trees), stack(states)), 0)
@@ -238,6 +238,6 @@ def test_a_wrong_payload_size_bool_dtype_or_too_few_ranks_raise_under_vmap():
 def test_a_compressed_mean_at_the_float16_limit_stays_finite():
     sync = pc.chain(pc.compress("bf16"), GATHER)  # bfloat16 rounds 65504 up to 65536
     rows = torch.full((2, 3), 65504.0, dtype=torch.float16)
-    with mock.patch.object(collective, "simulate", wraps=pc.simulate) as simulator:
+    with mock.patch.object(simulation, "simulate", wraps=pc.simulate) as simulator:
         assert torch.equal(pc.vmap(sync)(rows), rows)
     assert not simulator.called

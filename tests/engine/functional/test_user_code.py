@@ -12,7 +12,7 @@ import torch.nn.functional as F
 
 import ptcollect as pc
 from ptcollect.codecs import Key
-from ptcollect.engine.functional import collective
+from ptcollect.engine.simulation import simulate as simulation
 
 RANKS, CPU, RING = 5, torch.device("cpu"), pc.ring_reduce()
 X = torch.randn(RANKS, 6, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -72,7 +72,7 @@ def test_a_custom_transform_under_vmap_matches_simulate(name):
     states, state = None, sync.init(X[0])
     for _ in range(3):
         run = pc.simulate(sync, list(X), states)
-        with mock.patch.object(collective, "simulate", wraps=pc.simulate) as simulator:
+        with mock.patch.object(simulation, "simulate", wraps=pc.simulate) as simulator:
             result, state = pc.vmap(sync.update)(X, state)
         states = run.states
         torch.testing.assert_close(result, torch.stack(run.trees), rtol=0, atol=1e-12)
