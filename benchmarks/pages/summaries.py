@@ -180,8 +180,8 @@ def format_goodput() -> str:
 
 def format_headlines() -> str:
     """Return the README's table: the median step times and the loss of the recommended pipeline and its rivals."""
-    links, rows = ("500mbit", "200mbit", "loopback"), []
-    for hook in ("sqrt8", "sqrt5", "stock_bf16", "powersgd", "ddp", ONE_RANK):
+    links, rows = ("500mbit", "300mbit", "200mbit", "loopback"), []
+    for hook in ("sqrt8", "sqrt5", "sqrt4", "stock_bf16", "powersgd", "ddp", ONE_RANK):
         seconds = (median(read_results("link_speed")[link]["seconds"][hook]) for link in links)
         loss = "" if hook == ONE_RANK else f"{read_results('finetune')[f'{hook}, loopback']['loss']:.4f}"
         rows.append([name_contender(hook), *(f"{each:.1f} s" for each in seconds), loss])

@@ -36,9 +36,11 @@ def format_gain(ratios: list[float]) -> str:
 
 
 def describe_slow_link() -> str:
-    (ours,) = read_cells(BENCHMARKS, "link_speed", '`"sqrt8"`', "500 Mbit/s")
-    (stock,) = read_cells(BENCHMARKS, "link_speed", "torch's bf16 hook", "500 Mbit/s")
-    return f'takes {ours:.1f} s with `"sqrt8"`, against {stock:.1f} s with torch\'s bf16 hook'
+    seconds = read_results("link_speed")["300mbit"]["seconds"]
+    ours, stock, alone = (median(seconds[name]) for name in ("sqrt4", "stock_bf16", "one rank"))
+    assert ours < min(stock / 2, alone), "the README says that the step takes half the time"
+    rivals = f"{stock:.1f} s with torch's bf16 hook and {alone:.1f} s on one rank alone"
+    return f'takes {ours:.1f} s with `"sqrt4"`, against {rivals}'
 
 
 def describe_tiny_model() -> str:
