@@ -14,13 +14,13 @@ from ptcollect.engine.distributed import engine
 from ptcollect.engine.functional.ranks import active_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtypes import disable_cpu_autocast, wide_dtype
+from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tensordicts import restore_batch_sizes
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.torch_internals.func import suspend_transforms
-from ptcollect.foundation.value import read_boolean, reuse_equal
+from ptcollect.foundation.value import read_boolean
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import BucketSpec
@@ -78,22 +78,21 @@ def all_gather(
     options = RunOptions(group=group)
     if differentiable is not None:
         options["differentiable"] = differentiable
-    stack = reuse_equal(StackRanks(axis))
-    with disable_cpu_autocast():
-        gathered = _concatenate_ranks(tree, stack, options) if tiled else stack(tree, **options)
+    with torch.autocast("cpu", enabled=False):  # its `cat` and `stack` reject the other 16-bit dtype
+        gathered = _concatenate_ranks(tree, axis, options) if tiled else StackRanks(axis)(tree, **options)
     restore_batch_sizes(gathered, tree, tiled=tiled)
     return gathered
 
 
-def _concatenate_ranks(tree: Any, stack: StackRanks, options: RunOptions) -> Any:
+def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
     try:
         leaves, structure = flatten(tree, numbers=True)
     except (TypeError, ValueError):
         structure = None
     if structure is None or structure.dtensors:
-        return stack(tree, **options)  # raises, and notifies the other ranks
+        return StackRanks(axis)(tree, **options)  # raises, and notifies the other ranks
     is_virtual = active_ranks.get() is not None  # then all lengths are equal
-    lengths = {} if is_virtual else _gather_lengths(leaves, structure, stack.axis, options["group"])
+    lengths = {} if is_virtual else _gather_lengths(leaves, structure, axis, options["group"])
     for path, leaf in leaves.items():
         if not leaf.ndim:
             raise ValueError(
@@ -101,7 +100,7 @@ def _concatenate_ranks(tree: Any, stack: StackRanks, options: RunOptions) -> Any
                 "torch.as_tensor(x).reshape(1), or gather it without tiled=True"
             )
     padded = {path: _pad_rows(leaves[path], max(by_rank)) for path, by_rank in lengths.items()}
-    stacked: Any = stack(dict.fromkeys(structure.paths) | leaves | padded, **options)
+    stacked: Any = StackRanks(axis)(dict.fromkeys(structure.paths) | leaves | padded, **options)
     if is_virtual:
         return structure.unflatten({path: stacked[path].flatten(0, 1) for path in leaves})
     return structure.unflatten({path: _join_rows(stacked[path], lengths[path]) for path in leaves})
@@ -206,7 +205,7 @@ class SumScatter(Pipeline):
     async def _scatter_bucket(self, leaves: Leaves, context: Context) -> Leaves:
         ranks = context.axes[context.axis(self.axis, self.name)].size
         sizes = [leaf.numel() // ranks for leaf in leaves.values()]
-        with disable_cpu_autocast():  # backward may run under autocast too
+        with torch.autocast("cpu", enabled=False):  # backward may run under autocast too
             flat = torch.cat([leaf.unsqueeze(-1).flatten(1) for leaf in leaves.values()], dim=1).view(-1)
         if ranks > 1 and flat.numel():
             comm = comm_for(BucketSpec(next(iter(leaves)), tuple(leaves), sizes), flat, context, self.axis, self.name)

@@ -15,11 +15,11 @@ from ptcollect.codecs.codec import Codec
 from ptcollect.engine.functional.all_gather import group_leaves
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtypes import disable_cpu_autocast, flat_values, from_flat, has_fractions
+from ptcollect.foundation.leaves.dtypes import flat_values, from_flat, has_fractions
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
-from ptcollect.foundation.value import read_boolean, reuse_equal
+from ptcollect.foundation.value import read_boolean
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
@@ -139,13 +139,13 @@ def _run_move(
     options = RunOptions(group=group)
     if differentiable is not None:
         options["differentiable"] = differentiable
-    pipeline = reuse_equal(move) if codec is None else compress(codec)(move)
+    pipeline = move if codec is None else compress(codec)(move)
     if pipeline.stateful:
         raise PipelineError(
             f"{move.name}(codec=...): expected a codec without a step count, got {codec!r}, which would draw the same "
             'random numbers in every call; use one such as "sqrt8"'
         )
-    with disable_cpu_autocast():
+    with torch.autocast("cpu", enabled=False):  # its `cat` rejects the other 16-bit dtype
         return pipeline(tree, **options)
 
 
@@ -177,7 +177,7 @@ class Move(Pipeline):
 
     async def _move_exactly(self, leaves: Leaves, context: Context) -> Leaves:
         columns = [leaf.resolve_conj().resolve_neg().unsqueeze(-1).flatten(1) for leaf in leaves.values()]
-        with disable_cpu_autocast():  # backward may run under autocast too
+        with torch.autocast("cpu", enabled=False):  # backward may run under autocast too
             table = columns[0] if len(columns) == 1 else torch.cat(columns, dim=1)
         if not table.numel():
             return {path: leaf.clone() for path, leaf in leaves.items()}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -73,11 +71,6 @@ def wide_dtype(dtype: torch.dtype) -> torch.dtype:
 def has_little_range(dtype: torch.dtype) -> bool:
     """Return whether gradients can underflow in `dtype`, so that it needs loss scaling: float16 and float8."""
     return (dtype.is_floating_point or dtype.is_complex) and torch.finfo(dtype).smallest_normal > 2.0**-100
-
-
-def disable_cpu_autocast() -> AbstractContextManager[Any]:
-    """Return a context without autocast on the CPU, under which ``cat`` and ``stack`` reject the other 16-bit dtype."""
-    return torch.autocast("cpu", enabled=False) if torch.is_autocast_enabled("cpu") else nullcontext()
 
 
 def flat_view(leaf: Tensor) -> Tensor | None:
