@@ -131,10 +131,14 @@ class Meetings:
             if earlier == self._collectives and not self.postponed:
                 gate.commit_to_round()
                 return None
-        return self._meet(gate)
+            return self._meet(gate)
+        obstacle = self._meet(gate, partial(self._votes.has_own_edits, step))
+        if obstacle is None and not gate.may_have_flag:
+            self._votes.waive(step)
+        return obstacle
 
-    def _meet(self, gate: Gate) -> Obstacle | None:
-        if (obstacle := gate.meet_for_round()) is None:
+    def _meet(self, gate: Gate, read_flag: Callable[[], bool] = bool) -> Obstacle | None:
+        if (obstacle := gate.meet_for_round(read_flag)) is None:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
 
