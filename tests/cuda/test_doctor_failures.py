@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import sys
+import time
 from unittest import mock
 
 import pytest
@@ -29,10 +30,31 @@ def fail_communicators(subsets, cause):
     connect = groups.connect_device
 
     def connect_or_fail(*args):
-        with mock.patch.dict(os.environ, {"STANDIN_FAIL_INIT": cause} if args[-1] in subsets else {}):
+        if args[-1] not in subsets:
             return connect(*args)
+        # `patch.dict` would clear the whole environment when it ends, while other threads read it.
+        os.environ["STANDIN_FAIL_INIT"] = cause
+        try:
+            return connect(*args)
+        finally:
+            os.environ.pop("STANDIN_FAIL_INIT", None)
 
     return mock.patch.object(groups, "connect_device", connect_or_fail)
+
+
+def fail_beside_slow_communicator(rank):
+    """Fail one pair's communicator. The other pair's first rank gives up before it has told its peer NCCL's id."""
+    connect = groups.connect_device
+
+    def connect_late(*args):
+        if rank == 1 and args[-1] in BETWEEN:
+            time.sleep(3)
+        return connect(*args)
+
+    stack = contextlib.ExitStack()
+    stack.enter_context(mock.patch.object(groups, "connect_device", connect_late))
+    stack.enter_context(fail_communicators(BETWEEN[:1], "planted"))
+    return stack
 
 
 def fail_collective(name):
@@ -72,6 +94,7 @@ FAILURES = {
     "inside": (lambda _: fail_communicators(INSIDE, "planted"), "planted", "NCCL_DEBUG"),
     "between": (lambda _: fail_communicators(BETWEEN, GRAPH_ERROR), GRAPH_ERROR, "NCCL_GRAPH_FILE fits only"),
     "one pair": (lambda _: fail_communicators(BETWEEN[1:], "planted"), "planted", "NCCL_DEBUG"),
+    "slow pair": (fail_beside_slow_communicator, "planted", "NCCL_DEBUG"),
     "reduce-scatter": (lambda _: fail_collective("scatter"), "unhandled cuda error", "NCCL_DEBUG=WARN"),
     "all-to-all": (lambda _: fail_collective("to_all"), "unhandled cuda error", "NCCL_DEBUG=WARN"),
     "all-gather": (lambda _: fail_collective("gather"), "unhandled cuda error", "NCCL_DEBUG=WARN"),

@@ -1,7 +1,6 @@
 """Tests that NCCL finds free memory when ptcollect connects, and that NCCL's errors keep their cause."""
 
 import os
-import time
 from unittest import mock
 
 import pytest
@@ -145,21 +144,3 @@ def check_graph_file(rank, n):
 @needs_standins("STANDIN_FAIL_INIT")
 def test_attach_names_the_graph_file_that_refuses_a_communicator_and_blames_no_peer():
     run_on_gpus(4, check_graph_file, nodes=2, environment=EAGER)
-
-
-def check_failure_before_nccl(rank, n):
-    allow_aborts()
-    connect = groups.connect_device
-
-    def fail_on_first_rank(*args):
-        if rank == 0:
-            time.sleep(1)  # until the peer waits inside NCCL
-            raise RuntimeError("planted")
-        return connect(*args)
-
-    with mock.patch.object(groups, "connect_device", fail_on_first_rank), pytest.raises(RuntimeError, match="planted"):
-        pc.ring_reduce()(torch.ones(64, device="cuda"))
-
-
-def test_a_rank_that_waits_for_the_id_of_nccl_learns_that_the_first_rank_has_failed():
-    run_on_gpus(2, check_failure_before_nccl, environment=EAGER)

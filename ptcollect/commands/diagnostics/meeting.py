@@ -13,6 +13,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
 from ptcollect.commands.diagnostics.launch import Launch, LaunchError
+from ptcollect.foundation.torch_internals.groups import PatientStore
 
 POLL_SECONDS = 0.02
 GRACE_SECONDS = 2.0  # the timeout for operations that should finish at once
@@ -137,8 +138,10 @@ class Meeting:
 
     def _wait_for_key(self, key: str, within: float) -> bool:
         """Wait up to `within` seconds for `key` to appear in the store, and return whether it did."""
+        # A blocking wait would stall a thread that is still connecting NCCL, and with it that communicator's peers.
+        store = PatientStore(self.store, timedelta(seconds=within), lambda: False)
         try:
-            self.store.wait([key], timedelta(seconds=within))
-        except RuntimeError:  # DistStoreError: timed out, or its host is gone
+            store.wait([key])
+        except RuntimeError:  # timed out, or its host is gone
             return False
         return True

@@ -6,7 +6,6 @@ import dataclasses
 import itertools
 import logging
 import os
-import secrets
 import sys
 import time
 import warnings
@@ -14,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 import torch
-from torch.distributed.distributed_c10d import PrefixStore, Store
+from torch.distributed.distributed_c10d import Store
 
 from ptcollect.engine.distributed.addresses import (
     agree_on_ip_version,
@@ -306,12 +305,10 @@ def connect_device(
     """
     rank, is_whole = ranks.index(members.rank), list(ranks) == list(range(members.size))
     subset = None if is_whole else [members.global_ranks[each] for each in ranks]
+    # NCCL blocks the store's connection while it waits for rank 0, so enter it only once rank 0 is there.
     if rank == 0:
-        store.set("ready", secrets.token_hex(8))
-    token = groups.PatientStore(store, members.timeout, has_ended).get("ready").decode()
-    # NCCL blocks its connection to the store while it waits for rank 0. On a shared one, this rank could not learn
-    # that a peer has failed meanwhile.
-    store = PrefixStore(f"ptcollect/device/{token}", groups.reconnect_store(store))
+        store.set("ready", "1")
+    groups.PatientStore(store, members.timeout, has_ended).wait(["ready"])
     name = members.backend(device)
     with select_device(device):
         backend = groups.connect_device(name, store, rank, len(ranks), members.timeout, device, members.group, subset)
