@@ -84,7 +84,7 @@ def install_recorders(node_size: int) -> None:
     stand_ins.NODE_SIZE, stand_ins.Nccl, stand_ins.Gloo = node_size, RecordingNccl, RecordingGloo
     stand_ins.run_user_collective = _record_user_collective
     groups.connect_device = partial(_connect_device, groups.connect_device)
-    gpu.run_hop, gpu.sum_packets = partial(_record_hop, gpu.run_hop), partial(_record_sum, gpu.sum_packets)
+    gpu.launch_hop, gpu.sum_packets = partial(_record_hop, gpu.launch_hop), partial(_record_sum, gpu.sum_packets)
     sys.modules["ptcollect.reducers.replicas"]._digest = lambda leaf: bytes(16)  # hashing 8B weights takes too long
     # The host's copy of DiLoCo's state would take 10 GB here, and none of the device's memory.
     Mirror.follow_init = lambda *_: None
@@ -143,14 +143,14 @@ def _record_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> 
     return (args[0], boxed) if returns_tensors else boxed
 
 
-def _record_hop(run_hop: Callable[..., None], form: Any, hop: Any, packet: Tensor | None) -> None:
-    run_hop(form, hop, packet)
-    _add_hop_entries(form, hop, packet)
+def _record_hop(launch_hop: Callable[..., None], plan: gpu.HopPlan, hop: Any, packet: Tensor | None) -> None:
+    launch_hop(plan, hop, packet)
+    _add_hop_entries(plan, hop, packet)
 
 
 @uncounted()
-def _add_hop_entries(form: Any, hop: Any, packet: Tensor | None) -> None:
-    variant = gpu.Variant.of(form, hop, encodes=packet is not None)
+def _add_hop_entries(plan: gpu.HopPlan, hop: Any, packet: Tensor | None) -> None:
+    form, variant = plan.form, plan.variant
     rows = [hop.x if variant.x else None, hop.carried if variant.carried else None, hop.residual, hop.out]
     rows += [hop.residual] * variant.adds_residual
     moved = sum(row.numel * row.segments.dtype.itemsize for row in rows if row is not None)

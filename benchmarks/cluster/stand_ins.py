@@ -167,12 +167,18 @@ class Gloo:
 
 
 class TritonKernel:
-    """Stands in for `triton.jit`, with or without options, and for the kernel that it returns."""
+    """Stands in for `triton.jit`, with or without options, for the kernel that it returns, and for its binary."""
+
+    arg_names = ()
+    src = types.SimpleNamespace(signature={})
 
     def __init__(self, function: Any = None, **_: Any) -> None:
         pass
 
     def __call__(self, function: Any) -> TritonKernel:
+        return self
+
+    def warmup(self, *args: Any, **options: Any) -> TritonKernel:
         return self
 
     def __getitem__(self, grid: Any) -> Any:

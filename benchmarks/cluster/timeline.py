@@ -44,7 +44,7 @@ POINT_TO_POINT = ("exchange", "ring")
 KERNEL_SECONDS, COLLECTIVE_SECONDS = 2e-6, 20e-6
 LAUNCH_SECONDS = {
     "kernel": 5e-6,
-    "triton": 35e-6,
+    "triton": 10e-6,  # through the compiled kernel
     "collective": 40e-6,
     "control": 100e-6,
     "compute": 100e-6,  # the eager operators around one weight of a real model

@@ -18,6 +18,7 @@ from torch import Tensor
 from benchmarks.report.contenders import Contender
 from benchmarks.report.workload import Training, Workload
 from ptcollect.kernels import gpu, library
+from ptcollect.kernels.launcher import Kernel
 from ptcollect.measure.collectives import BusRates, measure_collectives
 from ptcollect.measure.devices import read_clock, wait_for_ranks
 from ptcollect.measure.gather import gather_json
@@ -140,9 +141,9 @@ def count_launches() -> Iterator[Counter[str]]:
     def count_calls(module: Any, function: str, language: str) -> Any:
         launch = getattr(module, function)
 
-        def count_and_launch(name: str, *args: Any, **options: Any) -> Any:
-            launches[f"{language} {name}"] += 1
-            return launch(name, *args, **options)
+        def count_and_launch(kernel: Kernel | str, *args: Any) -> Any:
+            launches[f"{language} {kernel if isinstance(kernel, str) else kernel.name}"] += 1
+            return launch(kernel, *args)
 
         return mock.patch.object(module, function, count_and_launch)
 

@@ -19,6 +19,7 @@ from ptcollect.foundation.leaves.cuda_graphs import build_capture_error
 from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.kernels import gpu
 from ptcollect.kernels.hop import Format, Hop
+from ptcollect.kernels.hop_layout import VECTOR
 from ptcollect.kernels.row import Row
 
 Reference = Callable[[Hop, bool], Tensor | None]
@@ -62,15 +63,17 @@ _advised_fixes: set[str] = set()
 
 def passes_check(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
     """Return whether the Triton kernel `variant` is known to match the eager code bitwise on `device`."""
-    if (device, variant) in verdicts:
-        return verdicts[device, variant]
+    verdict = verdicts.get((device, variant))
+    if verdict is not None:
+        return verdict
     return _check_kernel(form, (device, variant), lambda: _compare(form, variant, device, reference))
 
 
 def passes_sum_check(form: Format, device: torch.device, reference: Reference) -> bool:
     """Return whether `gpu.sum_packets` is known to match the eager code bitwise on `device`."""
-    if (device, form) in verdicts:
-        return verdicts[device, form]
+    verdict = verdicts.get((device, form))
+    if verdict is not None:
+        return verdict
     return _check_kernel(form, (device, form), lambda: _compare_sum(form, device, reference))
 
 
@@ -158,7 +161,7 @@ def _warn_once(form: Format, device: torch.device, failure: Failure) -> None:
 
 
 def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bool:
-    samples = _draw_samples(8 * max(form.block, 512) + 4 * gpu.VECTOR)
+    samples = _draw_samples(8 * max(form.block, 512) + 4 * VECTOR)
     packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
     expected = Row.over(torch.zeros_like(samples[0]))
     reference(Hop(expected, received=packets[0], keep=0.0, out=expected), False)
@@ -175,7 +178,7 @@ def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference
 
     One launch processes two consecutive packets, so that the kernel's packet offsets are checked too.
     """
-    width = 4 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3)
+    width = 4 * max(form.block, 512) + (2 * VECTOR if variant.vectorized else 3)
     samples, size = _draw_samples(2 * width), form.count_bytes(width)
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
     eager, fused = (_build_hop(variant, samples, each) for each in (torch.device("cpu"), device))
@@ -218,7 +221,7 @@ def _draw_samples(numel: int) -> Tensor:
 def _build_hop(variant: gpu.Variant, samples: Tensor, device: torch.device) -> Hop:
     def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
         # A row in one tensor is addressed in another way, so every other operand is left whole.
-        first_cut = gpu.VECTOR if variant.vectorized else 1
+        first_cut = VECTOR if variant.vectorized else 1
         cuts = [] if index % 2 else [first_cut, 700]
         pieces = samples[index].tensor_split(cuts)
         return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in pieces))

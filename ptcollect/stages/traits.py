@@ -67,6 +67,16 @@ class Traits(Generic[P]):
         return tuple(part for step in steps[: first_sender + 1] for part in step.walk())
 
     @cached_property
+    def starts_early(self) -> bool:
+        """Whether all stages let a call start before backward has ended."""
+        return all(stage.engine_hints.starts_early for stage in self._pipeline.sequence())
+
+    @cached_property
+    def mesh_dims(self) -> frozenset[str]:
+        """The mesh dims that stages name."""
+        return frozenset({stage.engine_hints.mesh_dim for stage in self._pipeline.all_stages()} - {None})
+
+    @cached_property
     def has_stage_for_weights(self) -> bool:
         """Whether any stage gossips or works on parameters; see `runs_on_weights`."""
         return any(stage.works_on == "parameters" or stage.gossips for stage in self._pipeline.all_stages())

@@ -71,6 +71,19 @@ def test_hook_without_a_module_matches_pipeline_update(rank, n, kind, clips):
     compare_with_update(model, twin, pipeline)
 
 
+@on_ranks(2, unused=(False, True))
+def test_hook_without_a_module_makes_one_call_in_a_pass(rank, n, unused):
+    def measure_last_step(has_module):
+        model = DistributedDataParallel(build_model(), find_unused_parameters=unused, **SMALL)
+        model.register_comm_hook(None, pc.as_ddp_hook("sqrt8", model if has_module else None))
+        compare_with_update(model, build_model(), pc.parse("sqrt8"))
+        with pc.traffic() as sent:
+            compute_loss(model, 3, rank).backward()
+        return sent.agreement_bytes, sent.rounds
+
+    assert measure_last_step(has_module=False) == measure_last_step(has_module=True)
+
+
 @on_ranks(2)
 def test_hook_runs_per_bucket_or_raises_if_the_ddp_module_cannot_be_found(rank, n):
     by_leaf = pc.chain(pc.bucketize(1), pc.compress("sign"), pc.all_gather_avg())

@@ -70,13 +70,14 @@ def fail_collective(name):
 
 def fail_kernel(rank, name, error):
     """On rank 3, let the kernel `name` of sqrt8 raise `error`, or without one, write nothing."""
-    function = "sum_packets" if name == "sum" else "run_hop"
+    function = "sum_packets" if name == "sum" else "launch_hop"
     launch = getattr(gpu, function)
 
-    def launch_or_fail(form, *args):
+    def launch_or_fail(form_or_plan, *args):
+        form = form_or_plan if name == "sum" else form_or_plan.form
         is_chosen = name == "sum" or (args[1] is not None) == (name == "encode")
         if rank != 3 or form.bits != 8 or not is_chosen:
-            launch(form, *args)
+            launch(form_or_plan, *args)
         elif error:
             raise error
 

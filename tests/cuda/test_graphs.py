@@ -14,6 +14,7 @@ from ptcollect.adapters.checks.drift import DriftCheck
 from ptcollect.codecs import Hop, Row
 from ptcollect.engine.distributed.transports.nccl import release_cached_memory
 from ptcollect.kernels import captured_tables
+from ptcollect.kernels.address_tables import upload_table
 from ptcollect.transforms import bucketize as bucket_plan
 from tests.cuda.graphs import WARMUP_STEPS, capture_graph, train_with_graph
 from tests.cuda.process_groups import EAGER, run_on_gpus
@@ -170,6 +171,7 @@ def count_work(function):
     if not HAS_COUNTERS:
         function()
         return None
+    upload_table.cache_clear()  # so that an eager step uploads all its tables, as a capture does
     before = read_counters()
     function()
     return read_counters() - before

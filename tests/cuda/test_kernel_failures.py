@@ -13,6 +13,7 @@ from triton.runtime.cache import FileCacheManager
 
 import ptcollect as pc
 from ptcollect.kernels import gpu
+from ptcollect.kernels.address_tables import upload_table
 from tests.cuda import graphs
 from tests.cuda.process_groups import run_on_gpus
 from tests.cuda.standins.counters import read_counters
@@ -142,6 +143,7 @@ def count_pageable_bytes(rank, n):
     for _ in range(2):
         compute_loss(model, x).backward()
     for hip in (None, "6.2.41134"):
+        upload_table.cache_clear()
         loss, before = compute_loss(model, x), read_counters()
         with mock.patch.object(torch.version, "hip", hip), mock.patch.object(gpu, "launch"):  # only copies count
             loss.backward()

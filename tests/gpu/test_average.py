@@ -42,7 +42,7 @@ class Net(nn.Module):
 def use_kernels(*, fused):
     if DEVICE == "cuda":
         return mock.patch.dict(os.environ, PTCOLLECT_KERNELS=str(int(fused)))
-    stand_ins = {"run_hop": emulated_triton.run_hop, "sum_packets": emulated_triton.sum_packets}
+    stand_ins = {"launch_hop": emulated_triton.launch_hop, "sum_packets": emulated_triton.sum_packets}
     return (
         mock.patch.multiple(gpu, is_available=lambda _: True, **stand_ins)
         if fused and EMULATED

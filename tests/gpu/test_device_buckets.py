@@ -9,6 +9,7 @@ from torch import nn
 
 import ptcollect as pc
 from ptcollect.transforms import bucketize as bucket_plan
+from tests.adapters.test_ddp_callers import wrap
 from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
 from tests.gpu.test_average import BACKEND, use_kernels
 
@@ -69,7 +70,7 @@ def test_buckets_during_backward_equal_those_of_the_simulator():
 def check_hook_without_model(rank, n):
     def count_rounds(pipeline):
         model = nn.parallel.DistributedDataParallel(Net().to(DEVICE))
-        model.register_comm_hook(None, pc.as_ddp_hook(pipeline))
+        model.register_comm_hook(None, wrap(pc.as_ddp_hook(pipeline), "then"))
         with use_kernels(fused=not ON_STANDINS), pc.traffic() as sent:
             model(draw(rank, 0, torch.float32)).backward()
         return sent.rounds
@@ -78,5 +79,5 @@ def check_hook_without_model(rank, n):
     assert count_rounds(pc.parse("sqrt8")) == count_rounds(whole)
 
 
-def test_a_hook_without_the_model_does_not_take_a_bucket_of_ddp_for_a_small_model():
+def test_a_wrapped_hook_without_the_model_does_not_take_a_bucket_of_ddp_for_a_small_model():
     run_on_device(2, check_hook_without_model)

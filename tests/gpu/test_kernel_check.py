@@ -16,21 +16,25 @@ from tests.support import emulated_triton
 from tests.support.hops import KEY, draw_values
 
 
-def fail_to_compile(form, hop, packet):
+def fail_to_compile(plan, hop, packet):
     raise RuntimeError("no ptxas")
 
 
-def round_wrongly(form, hop, packet):
-    emulated_triton.run_hop(form, hop, packet)
+def round_wrongly(plan, hop, packet):
+    emulated_triton.launch_hop(plan, hop, packet)
     packet[-1:].add_(1)
 
 
 def check_kernel(rank, n):
     x = draw_values("normal", 1000, 0)
-    cases = [(emulated_triton.run_hop, None), (fail_to_compile, "no ptxas"), (round_wrongly, "differs from the eager")]
+    cases = [
+        (emulated_triton.launch_hop, None),
+        (fail_to_compile, "no ptxas"),
+        (round_wrongly, "differs from the eager"),
+    ]
     for block, (kernel, problem) in enumerate(cases, 64):
         codec, spy = pc.codecs.int8(block), mock.Mock(wraps=kernel)
-        with mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=spy):
+        with mock.patch.multiple(gpu, is_available=lambda _: True, launch_hop=spy):
             with pytest.warns(RuntimeWarning, match=problem) if problem else contextlib.nullcontext():
                 first = codec.encode(x.to(DEVICE), KEY)
             second = codec.encode(x.to(DEVICE), KEY)
@@ -60,13 +64,13 @@ def list_tries(block, error, failures, uses):
     codec, x, tries = pc.codecs.int8(block), draw_values("normal", 100, 0), []
     expected = codec.encode(x, KEY)
 
-    def run_hop(form, hop, packet):
+    def launch_hop(plan, hop, packet):
         tries.append(use)
         if len(tries) <= failures:
             raise error
-        emulated_triton.run_hop(form, hop, packet)
+        emulated_triton.launch_hop(plan, hop, packet)
 
-    with mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=run_hop):
+    with mock.patch.multiple(gpu, is_available=lambda _: True, launch_hop=launch_hop):
         for use in range(uses):  # noqa: B007
             assert torch.equal(codec.encode(x.to(DEVICE), KEY).cpu(), expected)
     return sorted(set(tries))
@@ -105,7 +109,7 @@ def test_a_plain_error_of_tritons_compiler_is_final(error):
 def check_fault(rank, n, text):
     x, fault = draw_values("normal", 100, 0).to(DEVICE), RuntimeError(text)
     with (
-        mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=mock.Mock(side_effect=fault)),
+        mock.patch.multiple(gpu, is_available=lambda _: True, launch_hop=mock.Mock(side_effect=fault)),
         pytest.raises(RuntimeError, match=r"can no longer use it\. Restart with PTCOLLECT_KERNELS=0") as caught,
     ):
         pc.codecs.int8().encode(x, KEY)

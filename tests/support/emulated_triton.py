@@ -7,19 +7,23 @@ same memory. The memory traffic counters record one read of each input and one w
 from unittest import mock
 
 from ptcollect.kernels import cpu, gpu
-from ptcollect.kernels.gpu import run_hop as launch_hop
+from ptcollect.kernels.gpu import launch_hop as launch_planned_hop
 from ptcollect.kernels.gpu import sum_packets as launch_sum
 from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.hop_layout import describe_hop
 from ptcollect.kernels.row import Row
 from ptcollect.kernels.self_check import slice_hop
 from tests.support import emulated_gpu
 
 
-def run_hop(form, hop, packet):
+def launch_hop(plan, hop, packet):
+    form, variant = plan.form, plan.variant
+    # A reducer's plan binds its kernels from numbers alone, so they must be those that the operands select.
+    assert plan == gpu.plan_hop(describe_hop(form, hop, encodes=packet is not None))
     with mock.patch.object(
         gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
     ):
-        launch_hop(form, hop, packet)
+        launch_planned_hop(plan, hop, packet)
     width = hop.x.numel // hop._packets
     for index in range(hop._packets):
         part = slice_hop(hop, slice(index * width, (index + 1) * width))
@@ -28,7 +32,6 @@ def run_hop(form, hop, packet):
             for stack in (hop.received, packet)
         )
         cpu.run_hop(form, part, place)
-    variant = gpu.Variant.of(form, hop, encodes=packet is not None)
     rows = variant.x and hop.x, variant.carried and hop.carried, variant.adds_residual and hop.residual
     reads = emulated_gpu.find_tensors([hop.received, *(row.split() for row in rows if row)])
     writes = emulated_gpu.find_tensors([packet, *(row.split() for row in (hop.residual, hop.out) if row)])

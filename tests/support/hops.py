@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from benchmarks.report.hop_cases import KEY, KINDS, draw_values
 from benchmarks.report.hop_cases import disable_kernels as kernels_off
 from ptcollect.codecs import Codec, Hop, Row
+from ptcollect.kernels import gpu
+from ptcollect.kernels.hop_layout import describe_hop
 
 __all__ = ["KEY", "KINDS", "draw_values", "kernels_off"]  # the GPU report defines them, without hypothesis
 
@@ -120,3 +122,8 @@ def assert_matches_eager(case, run_kernel):
         packet, eager = (each.view(case.codec.dtype) for each in (packet, eager))
     assert_same_bits([packet, *buffers], [eager, *expected])
     assert all(each[0] == GUARD == each[-1] for each in buffers)
+
+
+def find_variant(form, hop, *, encodes):
+    """Return the compile-time options of the Triton kernel that runs `hop`."""
+    return gpu.plan_hop(describe_hop(form, hop, encodes=encodes)).variant

@@ -108,13 +108,13 @@ class Run(NamedTuple):
 @contextlib.contextmanager
 def record_buckets(outputs):
     """Record each bucket with its step, which is the number of `outputs` so far."""
-    found, make_comm = set(), buckets.comm_for
+    found, find_plan = set(), buckets.find_bucket_plan
 
     def record(bucket, *arguments):
         found.add((len(outputs), bucket.paths))
-        return make_comm(bucket, *arguments)
+        return find_plan(bucket, *arguments)
 
-    with mock.patch.object(buckets, "comm_for", record):
+    with mock.patch.object(buckets, "find_bucket_plan", record):
         yield found
 
 

@@ -14,7 +14,7 @@ from ptcollect.codecs import Hop, Row
 from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import cpu, gpu, self_check
 from ptcollect.kernels.dispatch import run_eagerly
-from tests.support.hops import Case
+from tests.support.hops import Case, find_variant
 from tests.triton_kernels.compiler import compile_launches, count_accesses, count_divisions, measure_registers
 
 PER_THREAD = 8  # elements of a 16-bit format; a thread has twice as many codes
@@ -44,7 +44,7 @@ def compile_ring(name, leaves):
     def run_hop(form, hop, packet):
         with compile_launches("sm_90") as binaries:
             gpu.run_hop(form, hop, packet)
-        variant = gpu.Variant.of(form, hop, encodes=packet is not None)
+        variant = find_variant(form, hop, encodes=packet is not None)
         assert variants.setdefault(variant, binaries) == binaries
         run_on_cpu(form, hop, packet)
 

@@ -14,7 +14,7 @@ from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
 from ptcollect.kernels import gpu, self_check
 from ptcollect.kernels.dispatch import run_eagerly
-from tests.support.hops import KEY, KINDS, Case, assert_matches_eager, draw_values
+from tests.support.hops import KEY, KINDS, Case, assert_matches_eager, draw_values, find_variant
 from tests.triton_kernels.ptx.launcher import execute_launches
 from tests.triton_kernels.ptx.memory import InvalidAccessError, check_alignment
 
@@ -53,7 +53,7 @@ def test_a_seed_reaches_the_compiled_dither(make):
 def passes_self_check(case, *, encodes):
     """Run the check at first use, which covers stacked packets, without its cache of verdicts."""
     form = case.codec.fused_format
-    variant = gpu.Variant.of(form, case.build()[0], encodes=encodes)
+    variant = find_variant(form, case.build()[0], encodes=encodes)
     return self_check._compare(form, variant, CPU, partial(run_eagerly, case.codec))
 
 
@@ -84,7 +84,7 @@ def test_compiled_decoding_and_summing_match_eager_bitwise(name, target):
 @pytest.mark.parametrize("shift", [4, -4])
 @pytest.mark.parametrize("sizes", [[64], [32, 32]], ids=["one-tensor", "two-tensors"])
 def test_executor_detects_an_access_beside_a_row(sizes, shift):
-    row, describe_row = Row.over(*map(torch.ones, sizes))[8:56], gpu._describe_row
+    row, describe_row = Row.over(*map(torch.ones, sizes))[8:56], gpu.locate_row
 
     def describe_shifted_row(row):
         table, start = describe_row(row)
@@ -92,7 +92,7 @@ def test_executor_detects_an_access_beside_a_row(sizes, shift):
 
     with (
         execute_launches("sm_75"),
-        mock.patch.object(gpu, "_describe_row", describe_shifted_row),
+        mock.patch.object(gpu, "locate_row", describe_shifted_row),
         pytest.raises(InvalidAccessError, match="outside the operands"),
     ):
         run_kernel(codecs.bf16(), Hop(row))

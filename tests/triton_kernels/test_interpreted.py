@@ -17,7 +17,7 @@ from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
 from ptcollect.kernels.self_check import passes_check, passes_sum_check
 from tests.codecs import test_sqrt4, test_sqrt5, test_sqrt8
-from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded, with_variants
+from tests.support.hops import KEY, Case, assert_matches_eager, cases, find_variant, seeded, with_variants
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
 CODECS = {
@@ -80,13 +80,13 @@ def test_a_seed_reaches_the_dither(make):
 )
 def test_kernel_is_vectorized_only_for_aligned_operands(change, vectorized):
     case = replace(Case(codecs.int4(), 1200, cuts=(300, 1100), offset=4, grain=4), **change)
-    assert gpu.Variant.of(case.codec.fused_format, case.build()[0], encodes=True).vectorized == vectorized
+    assert find_variant(case.codec.fused_format, case.build()[0], encodes=True).vectorized == vectorized
     assert_matches_eager(case, run_triton)
 
 
 def test_misaligned_tensor_disables_vectorization_only_for_slices_that_use_it():
     def is_vectorized(row, packet=None):
-        return gpu.Variant.of(codecs.bf16().fused_format, Hop(row, received=packet), encodes=True).vectorized
+        return find_variant(codecs.bf16().fused_format, Hop(row, received=packet), encodes=True).vectorized
 
     row = Row.over(torch.ones(8), torch.ones(9)[1:], torch.ones(10), torch.ones(6))
     assert [is_vectorized(row[at : at + 8]) for at in range(0, 24, 4)] == [True, False, False, False, True, False]
@@ -104,7 +104,7 @@ def test_int4_packing_across_several_groups_matches_eager(block, rest, grain, mo
 def test_kernel_self_check_at_first_use_passes(name, encodes, keep, grain):
     codec = codecs.by_name(name)
     hop, _ = Case(codec, 8, keep=keep, carried=encodes, residual="added" if encodes else None, grain=grain).build()
-    variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
+    variant = find_variant(codec.fused_format, hop, encodes=encodes)
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
@@ -113,7 +113,7 @@ def test_kernel_self_check_at_first_use_passes(name, encodes, keep, grain):
 def test_kernel_self_check_passes_for_residuals_that_wait(name, encodes):
     codec = codecs.by_name(name)
     hop, _ = Case(codec, 8, received=False, waits=True, grain=4).build()
-    variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
+    variant = find_variant(codec.fused_format, hop, encodes=encodes)
     assert variant.waits
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
@@ -150,7 +150,7 @@ def test_stacked_payloads_are_encoded_summed_and_decoded_in_place(codec, dtype, 
     hop = Hop(out, received=stack, keep=0.0, out=out, _packets=3, _gap=gap)
     gpu.run_hop(form, hop, None)
     assert torch.equal(out.read(), decoded.view(-1).to(dtype))
-    variant = gpu.Variant.of(form, hop, encodes=False)
+    variant = find_variant(form, hop, encodes=False)
     assert passes_check(form, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
@@ -161,7 +161,7 @@ def test_kernel_self_checks_pass_for_codecs_adapted_to_a_chunk_size(name):
     assert passes_sum_check(codec.fused_format, device, reference)
     x = Row.over(torch.ones(width))
     for hop, encodes in ((Hop(x, residual=x), True), (Hop(x, carried=x, divisor=8.0, out=x), False)):
-        variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
+        variant = find_variant(codec.fused_format, hop, encodes=encodes)
         assert passes_check(codec.fused_format, variant, device, reference)
 
 

@@ -20,7 +20,7 @@ from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wr
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.buffers import find_ignored
-from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.leaves.dtensors import has_dtensors, is_dtensor
 from ptcollect.foundation.leaves.modules import ddp_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
@@ -115,7 +115,7 @@ class ModelLayout:
             shards = ranks_of(None if fsdp.sharding_strategy.name == "NO_SHARD" else fsdp.process_group)
             replicas = ranks_of(fsdp1_replicate_group(fsdp))
             yield Wrapper("FullyShardedDataParallel", fsdp, fsdp.parameters, replicas, shards)
-        if not any(map(is_dtensor, self.parameters.values())):  # FSDP2's shards are DTensors
+        if not has_dtensors(self.parameters.values()):  # FSDP2's shards are DTensors
             return
         for unit in self.units.values():
             yield Wrapper("FSDP", unit, unit.list_shards, ranks_of(unit.replicate_group), ranks_of(unit.shard_group))

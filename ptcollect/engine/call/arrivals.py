@@ -52,7 +52,9 @@ class Arrivals:
         self._here: Leaves = {}
         self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
         self._unused: set[str] = set()
-        self._ready: dict[str, torch.Event] = {}
+        self._ready: dict[str, Any] = {}  # the event that follows each leaf
+        self._unrecorded: dict[str, Any] = {}  # the streams of delivered leaves that no event follows yet
+        self._parts: dict[str, list[str]] = {}  # each leaf's part, without some of the leaves that have arrived
         self._readers: set[Any] = set()  # the streams in which leaves have been taken
         self._over = False
         self.failure: Exception | None = None
@@ -82,10 +84,14 @@ class Arrivals:
         did not use. Their gradients are included only if another rank used them.
         """
         # Backward may run in other streams than the one it began in, so `take` waits for these events.
-        if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
-            events = {device: record_event(device) for device in devices}
-            self._ready |= {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
-        with self._changed:
+        events = {}
+        for path, leaf in leaves.items():
+            if not leaf.is_cpu:
+                device = leaf.device
+                if device not in events:
+                    events[device] = record_event(device)
+                self._ready[path] = events[device]
+        with self._lock:
             self._unused.update(unused)
             self.delivered_at |= dict.fromkeys(leaves, len(self._here))
             self._here |= leaves
@@ -94,15 +100,36 @@ class Arrivals:
             self.listener()
 
     def deliver_one(self, path: str, leaf: Tensor) -> None:
-        """Like `deliver`, for a single gradient. A plain module calls this for every parameter."""
-        if not leaf.is_cpu:
-            self._ready[path] = record_event(leaf.device)
+        """Like `deliver`, for a single gradient. A plain module calls this for every parameter.
+
+        One event follows all such gradients of a stream, when a part is complete or a gradient is taken.
+        """
+        stream = None if leaf.is_cpu else get_current_stream(leaf.device)
         with self._lock:  # entering the condition takes the same lock, but through Python code
+            if stream is not None:
+                self._unrecorded[path] = stream
             self.delivered_at[path] = len(self._here)
             self._here[path] = leaf
+            if self._completes_part(path):
+                self._record_events()
             can_resume = self._announce(is_awaited=path in self._awaited)
         if can_resume:
             self.listener()
+
+    def _completes_part(self, path: str) -> bool:
+        part = self._parts.get(path)
+        while part and part[-1] in self._here:
+            part.pop()
+        return part == []
+
+    def _record_events(self) -> None:
+        """Record one event in each stream that has produced gradients for `deliver_one` since the last time."""
+        streams, self._unrecorded = self._unrecorded, {}
+        last_stream = event = None
+        for path, stream in streams.items():
+            if last_stream is None or stream != last_stream:
+                last_stream, event = stream, stream.record_event()
+            self._ready[path] = event
 
     def _announce(self, *, is_awaited: bool) -> bool:
         """Wake the threads that wait for a delivery, and return whether resuming the call may do anything."""
@@ -124,7 +151,7 @@ class Arrivals:
 
     def finish(self) -> None:
         """Mark the backward pass as complete. Gradients that were not delivered count as zeros on this rank."""
-        with self._changed:
+        with self._lock:
             self._over = True
             self._news += 1
             self._changed.notify_all()
@@ -182,12 +209,20 @@ class Arrivals:
 
     # On the thread that runs the call.
 
+    def expect_parts(self, parts: Iterable[Sequence[str]], absent: Collection[str]) -> None:
+        """Announce the groups of gradients that the call will take together, apart from the `absent` ones."""
+        by_path: dict[str, list[str]] = {}
+        for paths in parts:
+            awaited = [path for path in paths if path not in absent] if absent else list(paths)
+            by_path |= dict.fromkeys(awaited, awaited)
+        self._parts = by_path
+
     def there(self, paths: Sequence[str]) -> bool:
         """Return whether the gradients `paths` are ready or backward has ended, so that `wait` would not block.
 
         Otherwise, arrange for waiting threads to be woken when the last missing entry of `paths` is delivered.
         """
-        with self._changed:
+        with self._lock:
             for path in () if self._over or self.failure is not None else reversed(paths):
                 if path not in self._here:
                     self._awaited.add(path)
@@ -202,8 +237,8 @@ class Arrivals:
             PeerLostError: the gradients did not arrive within `timeout`.
         """
         end = monotonic() + timeout.total_seconds()
-        with self._changed:
-            while not self._changed.wait_for(lambda: self.there(paths), _LOOK_AGAIN):
+        with self._lock:
+            while not (self.there(paths) or self._changed.wait_for(lambda: self.there(paths), _LOOK_AGAIN)):
                 if self.broke_off:
                     self.failure = PipelineError(_BROKEN)
                 elif monotonic() > end:
@@ -238,12 +273,18 @@ class Arrivals:
     def take(self, paths: Iterable[str]) -> Leaves:
         """Return the gradients `paths`, with zeros for undelivered ones. The caller must have waited for them."""
         paths = list(paths)
+        with self._lock:
+            if not self._unrecorded.keys().isdisjoint(paths):  # they arrived before their part was known, or complete
+                self._record_events()
         pending = [path for path in paths if path in self._ready]
         events = dict(zip(map(self._ready.pop, pending), pending, strict=True))  # one for each delivery
+        streams = {}
         for event, path in events.items():
-            stream = get_current_stream(self._here[path].device)
-            stream.wait_event(event)
-            self._readers.add(stream)
+            device = self._here[path].device
+            if device not in streams:
+                streams[device] = get_current_stream(device)
+            streams[device].wait_event(event)
+        self._readers.update(streams.values())
         leaves: dict[str, Any] = dict(zip(paths, map(self._here.get, paths), strict=True))
         for path, leaf in leaves.items():
             if leaf is None or leaf.is_sparse or path in self.usage.sparse:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import operator
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +23,9 @@ from ptcollect.stages.comm.control import any_of
 from ptcollect.stages.comm.requests import About, Arrival
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
+
+_BACKWARD = About()  # a wait for backward belongs to no axis or stage
+_get_nbytes = operator.attrgetter("nbytes")
 
 
 @dataclass(frozen=True, repr=False)
@@ -44,7 +49,7 @@ class DuringBackward(Pipeline):
         if stages is None:  # no rank has samples, so no stage runs, and residuals stay where they are
             return await self._wait_for_zeros(context), state
         split = _count_early_stages(stages)
-        head, rest = Chain(stages[:split]), stages[split:]
+        head, rest = _join_stages(stages[:split]), stages[split:]
         expected = arrivals.usage
         sent = self.inner.sent(frozenset(arrivals.like), context)
         reuse = arrivals.reuse if self._can_reuse_residuals(stages, split, expected, context) else None
@@ -62,9 +67,16 @@ class DuringBackward(Pipeline):
             sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent, absent)
             if reuse is not None:
                 sender = Committing(sender, reuse)
-            later = self._list_later_stages(rest, expected, _ConfirmGuess(guess, settlement))
+            tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
+            # Later stages must not see deliveries that may still change. Otherwise the guess is confirmed last, so that
+            # the exchange also tells the peers of an error in such a stage.
+            confirms_first = bool(tail) and arrivals.doubts is not None
+            later = (_ConfirmGuess(guess, settlement), *tail) if confirms_first else tail
             with suppress(_WrongGuessError):
-                return await Chain((sender, *later)).apply(tree, state, context)
+                result = await _join_stages((sender, *later)).apply(tree, state, context)
+                if confirms_first or guess in await settlement.settle(context):
+                    return result
+                del result  # the repeat needs its memory
             # All ranks get the same usage, so they repeat the call together.
             context.discard_deferred()
             if arrivals.usage.doubts:  # the adapter repeats it
@@ -115,25 +127,23 @@ class DuringBackward(Pipeline):
         paths = _sort_paths(settlement.predicted or (), arrivals)
         return {path: arrivals.like[path] for path in paths}
 
-    def _list_later_stages(self, rest: Sequence[Pipeline], expected: Usage, confirm: Pipeline) -> tuple[Pipeline, ...]:
-        """Return the stages that follow an early start: `rest`, and `confirm` before or after them."""
-        tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
-        # In last place, the exchange also tells the peers of an error in a later stage. But those stages must not see
-        # deliveries that may still change.
-        return (*tail, confirm) if self.arrivals.doubts is None else (confirm, *tail)
-
     def _split_tree(self, head: Pipeline, tree: Leaves, context: Context) -> Parts:
         """Return the parts of `tree` on which `head` can run separately, without the sparse leaves."""
         sparse = self.arrivals.usage.sparse
-        dense = {path: leaf for path, leaf in tree.items() if path not in sparse}
+        dense = {path: leaf for path, leaf in tree.items() if path not in sparse} if sparse else tree
         return head.together(dense, context) or [(path,) for path in reversed(dense)]
 
     def _can_start_early(self, sent: Sent) -> bool:
-        dims = {stage.engine_hints.mesh_dim for stage in self.inner.all_stages()} - {None}
+        traits = self.inner._traits
         # Ranks with rank-local leaves along one of these dims would not repeat the call together.
-        is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in dims)
-        stages_allow = all(stage.engine_hints.starts_early for stage in self.inner.sequence())
-        return self.arrivals.early and is_shared and stages_allow
+        is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in traits.mesh_dims)
+        return self.arrivals.early and is_shared and traits.starts_early
+
+
+def _join_stages(stages: Sequence[Pipeline]) -> Pipeline:
+    """Return the pipeline that runs `stages` in turn. A new chain would derive all its properties again."""
+    is_one_sender = len(stages) == 1 and stages[0].needs_group  # a chain labels any other stage in a profile
+    return stages[0] if is_one_sender else Chain(tuple(stages))
 
 
 def _count_early_stages(stages: Sequence[Pipeline]) -> int:
@@ -161,6 +171,8 @@ async def _exchange_weights(stage: Pipeline, arrivals: Arrivals, context: Contex
 class _AsTheyCome(Pipeline):
     """Runs `inner` on each part of the tree, such as a bucket, as soon as backward has produced its gradients."""
 
+    needs_group = True
+
     inner: Pipeline
     by: Parts
     arrivals: Arrivals
@@ -172,9 +184,9 @@ class _AsTheyCome(Pipeline):
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         async def run_part(paths: Sequence[str], part_state: StageStates) -> tuple[Leaves, StageStates]:
             awaited = [path for path in paths if path not in self.absent] if self.absent else paths
-            await Arrival(About(), self.arrivals, awaited, keeps_order, runs_alone)
+            await Arrival(_BACKWARD, self.arrivals, awaited, keeps_order, runs_alone)
             part = self.arrivals.take(sorted(paths, key=place.__getitem__))  # in the order of the tree
-            return await inner.apply(Donated(part) if is_donated else part, part_state, context)
+            return await sender.apply(Donated(part) if is_donated else part, part_state, part_context)
 
         inner = WithSparse(self.inner) if self.arrivals.usage.sparse else self.inner
         is_donated = isinstance(tree, Donated)
@@ -183,8 +195,10 @@ class _AsTheyCome(Pipeline):
         # NCCL matches messages by their order, which unequal numbers of requests would shift against another bucket's.
         runs_alone = context.call.custom.is_possible and inner._traits.may_be_asymmetric
         context = context.replace(wire=context.wire.replace(is_one_bucket=True))
-        place = {path: i for i, path in enumerate(tree)}
-        sizes = [sum([tree[path].nbytes for path in paths]) for paths in self.by]
+        sender, part_context = inner.enter_settings(context)
+        place = dict(zip(tree, itertools.count()))
+        sizes = [sum(map(_get_nbytes, map(tree.__getitem__, paths))) for paths in self.by]
+        self.arrivals.expect_parts(self.by, self.absent)
         # A stage copies the state that it updates, which with the whole state costs all leaves for each part. But the
         # layout of custom state is unknown, and the first part must update the leaves that are in no part.
         states = [state] * len(self.by)
@@ -195,7 +209,9 @@ class _AsTheyCome(Pipeline):
         if sparse:  # after the others: the exchange of row indices has other peers than the reducer
             done.append(await run_part(sparse, state))
         await self.order.update(self.arrivals.delivered_at, self.routes, context)
-        out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
+        out: Leaves = {}
+        for leaves, _ in done:
+            out.update(leaves)
         part_states = [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
         return {path: out[path] for path in tree}, merge_partition_states(state, part_states)
 
@@ -237,7 +253,7 @@ class _Settlement:
     async def settle(self, context: Context) -> set[Guess]:
         """Wait for backward to finish, set `Arrivals.usage` to what any rank has used, and return the right guesses."""
         arrivals = self.arrivals
-        await Arrival(About(), arrivals, arrivals.list_awaited())
+        await Arrival(_BACKWARD, arrivals, arrivals.list_awaited())
         if arrivals.certain:
             return {Guess.PREVIOUS} if arrivals.usage == self.previous else set()
         doubts = arrivals.doubts

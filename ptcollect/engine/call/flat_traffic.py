@@ -38,7 +38,7 @@ class FlatTrafficWarning:
         if isinstance(request, Exchange) and not level_peers.issuperset([*request.send, *request.receive]):
             self._bytes[key] += sum([packet.data.nbytes for packet in request.send.values()])
         elif isinstance(request, Collective) and not level_peers.issuperset(request.ranks):
-            self._bytes[key] += (len(request.ranks) - 1) * request.part * request.tensor.itemsize
+            self._bytes[key] += request.sent_bytes
 
     def end_call(self, pipeline: Pipeline) -> None:
         """Warn if the finished call of `pipeline` had too much non-hierarchical traffic, and reset the byte counts."""

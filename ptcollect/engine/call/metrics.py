@@ -171,9 +171,8 @@ class Traffic:
                 self.messages += len(sizes)
                 self.rounds += 1
         elif isinstance(request, Collective):
-            peers = len(request.ranks) - 1 if request.part else 0
-            self.bytes += peers * request.part * request.tensor.itemsize
-            self.messages += peers
+            self.bytes += request.sent_bytes
+            self.messages += len(request.ranks) - 1 if request.part else 0
             self.rounds += 1
         elif isinstance(request, AllReduce):
             numel = sum(map(Tensor.numel, request.others), request.tensor.numel())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.metrics import Meter, Traffic, list_meters, lock
@@ -28,12 +28,16 @@ def record_request(
         for peer in request.send:
             sent += (nbytes := request.send[peer].data.nbytes)
             remote += 0 if peer in local else nbytes
+    elif isinstance(request, Collective):
+        sent = request.sent_bytes
+        if sent and nodes is not None:
+            remote = sent * _compute_remote_share(nodes, rank, request.kind, request.ranks, in_stream)
     else:
         traffic = Traffic()
         traffic.count(request, rank, size)
-        if (sent := traffic.bytes) and nodes is not None:
-            kind, ranks = (request.kind, request.ranks) if isinstance(request, Collective) else ("all_reduce", ())
-            remote = sent * _compute_remote_share(nodes, rank, kind, ranks or range(size), in_stream)
+        sent = traffic.bytes
+        if sent and nodes is not None:
+            remote = sent * _compute_remote_share(nodes, rank, "all_reduce", range(size), in_stream)
     with lock:
         for each in list_meters(meter):
             each.traffic.bytes += sent
@@ -41,7 +45,7 @@ def record_request(
 
 
 @functools.lru_cache(maxsize=256)
-def _compute_remote_share(nodes: Nodes, rank: int, kind: str, ranks: tuple[int, ...], in_stream: bool) -> float:
+def _compute_remote_share(nodes: Nodes, rank: int, kind: str, ranks: Sequence[int], in_stream: bool) -> float:
     """Return the fraction of a collective's bytes that leave the node, as the mean over the node's ranks."""
     size, local = len(ranks), set(nodes.list_within(rank)).intersection(ranks)
     if kind == "all_reduce" and not in_stream:  # gloo runs a ring in rank order

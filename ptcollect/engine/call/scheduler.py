@@ -117,7 +117,7 @@ _MANY_BUCKETS = 16
 def drive(
     main: Coroutine[Any, Any, Any], post: Post, order: Order = Order.OLDEST_FIRST
 ) -> Generator[Posted, bool | None, Any]:
-    """Run the coroutine `main` to completion, yielding each posted handle that the caller must wait for next.
+    """Return a generator that runs the coroutine `main`, and yields each posted handle that must be waited for next.
 
     The caller sends ``False`` to signal that gradients have arrived and that it has not finished waiting for the
     handle.
@@ -128,12 +128,12 @@ def drive(
         order: matters only where tasks wait for backward.
 
     Returns:
-        What `main` returned.
+        The generator, whose value is what `main` returned.
 
     Raises:
         PipelineError: a coroutine awaited something that is not a request of `Comm`.
     """
-    return (yield from _Scheduler(main, post, order).run())
+    return _Scheduler(main, post, order).run()
 
 
 class _Scheduler:

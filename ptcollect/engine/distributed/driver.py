@@ -16,6 +16,7 @@ from ptcollect.engine.distributed.stalls import StallWatcher
 from ptcollect.engine.distributed.threads import Worker
 from ptcollect.engine.distributed.transfers import FromBackward, Transfer
 from ptcollect.foundation.profiling import span
+from ptcollect.foundation.torch_internals import profiling
 from ptcollect.stages.comm.requests import Request
 
 
@@ -73,9 +74,11 @@ class Driver:
             if self._waiting is not None and self._waiting[0] is posted:
                 self._waiting[1].result()
                 self._waiting = None
-            else:
+            elif profiling():
                 with span("{}", posted):
                     posted.wait()
+            else:  # even an empty span would take as long as a wait for a stream
+                posted.wait()
         finally:
             self._stalls.awaited = None
         if isinstance(posted, Transfer):

@@ -93,7 +93,7 @@ class GroupSet:
             return FromBackward(request, max((members.timeout for members in self.dims.values()), default=_FOREVER))
         axis = request.about.axis
         members = self.dims.get(axis) or self._twins.get(axis) or next(iter(self.dims.values()))
-        group = self.connect(members)
+        group = self.private.get(members.axis) or self.connect(members)
         if group.host.is_eager:
             self.eager[group.members.axis] = group
         kind = CheckedTransfer if request.about.layout else Transfer

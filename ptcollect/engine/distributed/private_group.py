@@ -64,6 +64,7 @@ class PrivateGroup:
         self.nodes = Nodes(range(members.size))
         """Which members share a node; none do until they have agreed otherwise."""
         self._devices: dict[tuple[torch.device, tuple[int, ...]], StreamOrderedTransport] = {}
+        self._is_direct: dict[torch.device, bool] = {}  # the answers of `has_device_transport`
         self._everyone = tuple(range(members.size))
         self.attempt = GlooAttempt()
 
@@ -154,7 +155,11 @@ class PrivateGroup:
 
     def has_device_transport(self, device: torch.device) -> bool:
         """Return whether tensors on `device` are sent without a copy to host memory."""
-        return choice.has_device_transport(self.members, device)
+        is_direct = self._is_direct.get(device)
+        if is_direct is None:
+            is_direct = device.type != "cpu" and choice.has_device_transport(self.members, device)
+            self._is_direct[device] = is_direct
+        return is_direct
 
     def open_device(self, device: torch.device, ranks: tuple[int, ...] | None = None) -> StreamOrderedTransport:
         """Return the transport for `device` among `ranks` (by default all ranks), connecting it at first use."""

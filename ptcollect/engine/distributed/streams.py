@@ -50,9 +50,10 @@ class StreamFuture(Future[Outcome]):
     def enter_streams(self) -> Iterator[None]:
         """Make the side streams current, ordered after the work that the caller had queued when it made the call."""
         with ExitStack() as stack:
-            for stream, started in zip(self._streams, self._started, strict=True):
+            for stream in self._streams:
                 stack.enter_context(select_device(stream.device))
-                stream.wait_event(started)
+                if self._started:  # only the first time, because later work in the stream follows that wait
+                    stream.wait_event(self._started.pop(0))
                 stack.enter_context(get_device_module(stream.device).stream(stream))
             yield
 

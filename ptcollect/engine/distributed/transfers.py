@@ -43,7 +43,7 @@ class Transfer:
         self.request, self.group, self.lost, self.meter = request, group, lost, meter
         self.members, self.round, self.tag = group.members, task.round, task.tag
         self.device: torch.device = request.tensor.device if isinstance(request, AllReduce) else request.device  # type: ignore[attr-defined]
-        self.in_stream = not through_host and self.device.type != "cpu" and group.has_device_transport(self.device)
+        self.in_stream = not through_host and group.has_device_transport(self.device)
         """Whether waiting only orders the device's streams."""
         group.launched |= self.in_stream  # even if this rank has nothing to launch: its peers expect a confirmation
         if isinstance(request, Collective) and not (self.in_stream and request.part and len(request.ranks) > 1):

@@ -23,7 +23,8 @@ from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.bucket_io import HALVES
-from ptcollect.stages.comm.buckets import comm_for
+from ptcollect.stages.comm.bucket_plan import find_bucket_plan
+from ptcollect.stages.comm.buckets import make_comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.feedback import reduce_payload
 from ptcollect.stages.comm.residual import Residuals
@@ -81,13 +82,14 @@ class _BatchedReducer(Reducer):
 
     def _reduce_bucket(self, leaves: Leaves, spec: BucketSpec, context: Context, options: dict[str, Any]) -> Leaves:
         """Reduce one bucket by the reducer's formula, with the padding and the codec that real ranks would use."""
-        like, residuals, pad = leaves[spec.paths[0]], context.residuals, self._choose_padding(context)
-        padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
-        comm = comm_for(spec, like, context, self.axis, self.name, padding)
+        like, residuals = leaves[spec.paths[0]], context.residuals
+        axis = context.axis(self.axis, self.name)
+        plan = find_bucket_plan(spec, like, context, axis, self.name, self._choose_padding(context))
+        padding, comm = plan.padding, make_comm(plan, like.device, context)
         split = partial(torch.split, split_size_or_sections=spec.sizes, dim=-1) if padding is None else padding.split
 
         # The bucket has a row for each rank. A formula replaces the rows with their compression errors.
-        width = sum(spec.sizes) if padding is None else padding.numel
+        width = plan.numel
         rows = allocate(context.size * width, comm.dtype, like.device).view(context.size, -1)
         if padding is not None:
             rows.zero_()

@@ -19,6 +19,11 @@ def is_dtensor(leaf: object) -> bool:
     return type(leaf).__name__ == "DTensor"
 
 
+def has_dtensors(tensors: Iterable[Tensor]) -> bool:
+    """Return whether any of `tensors` is a DTensor. It looks at one tensor of each class."""
+    return any(map(is_dtensor, {type(tensor): tensor for tensor in tensors}.values()))
+
+
 @contextmanager
 def leave_inference_mode(tensors: Iterable[Tensor]) -> Iterator[None]:
     """Use ``no_grad`` in place of inference mode if `tensors` include DTensors, which cannot be detached in it."""

@@ -37,6 +37,13 @@ def accumulation_dtype(dtype: torch.dtype, path: str) -> torch.dtype:
         raise PipelineError(f"leaf {path!r} has dtype {dtype}, which cannot hold a sum or a mean; {fix}") from None
 
 
+def require_means(leaves: Mapping[str, Tensor]) -> None:
+    """Raise the error of `accumulation_dtype` for the first of `leaves` whose dtype has no mean."""
+    for path, leaf in leaves.items():
+        if leaf.dtype not in _ACCUMULATION:
+            accumulation_dtype(leaf.dtype, path)
+
+
 def has_fractions(leaf: Tensor) -> bool:
     """Return whether `leaf` has a floating-point or complex dtype."""
     return leaf.is_floating_point() or leaf.is_complex()

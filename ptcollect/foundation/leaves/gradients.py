@@ -83,7 +83,7 @@ def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | N
             continue
         if old is None or old.is_sparse or new.is_sparse:
             param.grad = wrap_like_dtensor(_match_layout(local(new), local(param)), param)
-        elif not (type(old) is type(new) is Tensor and old.is_cpu and new.is_set_to(old)):
+        elif not (type(old) is type(new) is Tensor and old.data_ptr() == new.data_ptr()):
             updates.append((param, old, local(new)))
     written = overwrite([local(old) for _, old, _ in updates], [new for _, _, new in updates])
     for (param, old, _), data in zip(updates, written, strict=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +34,10 @@ accelerator: Any = torch.accelerator
 """Provides ``current_accelerator`` and ``device_index``."""
 if not hasattr(accelerator, "device_index"):
     accelerator = SimpleNamespace(current_accelerator=_find_accelerator, device_index=_select_device)
+
+# What `torch.cuda.device` calls on entry and on exit, without its five Python calls. Both ignore the index -1.
+exchange_cuda_device: Callable[[int], int] = torch.cuda._exchange_device
+restore_cuda_device: Callable[[int], int] = torch.cuda._maybe_exchange_device
 
 FUTURES_USE_CURRENT_DEVICE = torch.__version__ < "2.11"
 """Whether completing a future of torch may create a CUDA context on the thread's current device."""

@@ -1,16 +1,19 @@
 """Computes the results of Triton kernels on the emulated GPUs.
 
-Each kernel is compiled and launched as usual, but the emulated launch computes nothing. Triton's interpreter then runs
-the kernel on the CPU to produce the results.
+Each kernel is compiled and launched as usual, by the JIT or through its binary, but the emulated launch computes
+nothing. Triton's interpreter then runs the kernel on the CPU to produce the results. It takes the constants from the
+binary, so a launch of the wrong one gives wrong values, as on a GPU.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import fcntl
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +22,7 @@ import numpy as np
 import torch
 import triton
 import triton.language as tl
+from triton.compiler import CompiledKernel
 from triton.runtime import interpreter
 from triton.runtime.jit import JITFunction
 
@@ -26,6 +30,7 @@ from tests.cuda.standins.library import Node, load_driver
 
 _compile = triton.compiler.compile
 _compile_and_launch = JITFunction.run
+_bind_grid = CompiledKernel.__getitem__
 _patch_language = interpreter._patch_lang
 _lock = threading.Lock()  # the interpreter patches triton.language for the whole process
 _patch_scopes: list[Any] = []
@@ -87,6 +92,7 @@ _memory = DeviceMemory(interpreter._interpreter)
 def install() -> None:
     """Patch Triton's launcher and interpreter."""
     JITFunction.run = _run_kernel
+    CompiledKernel.__getitem__ = lambda binary, grid: partial(_run_binary, binary, grid)
     triton.compiler.compile = _compile_in_turn
     interpreter._interpreter = _memory
     interpreter._patch_lang = _patch_until_launch_ends
@@ -117,18 +123,46 @@ def _compile_in_turn(*args: Any, **options: Any) -> Any:
 
 
 def _run_kernel(kernel: JITFunction, *args: Any, grid: Any, warmup: bool, **options: Any) -> Any:
-    max_programs = float(os.environ.get("STANDIN_TRITON_PROGRAMS", "inf"))
     with _lock:
-        load_driver().standin_add_dry_depth(1)
-        try:
+        with _dry_launches():
             compiled = _compile_and_launch(kernel, *args, grid=grid, warmup=warmup, **options)
-        finally:
-            load_driver().standin_add_dry_depth(-1)
-        if not warmup and (callable(grid) or grid[0] <= max_programs):
-            _interpret_kernel(kernel, args, grid, options)
-            if torch.cuda.is_current_stream_capturing():
-                _add_to_graph(kernel, args, grid, options)
+        if not warmup:
+            _compute_values(kernel, args, grid, options)
         return compiled
+
+
+def _run_binary(binary: CompiledKernel, grid: Any, *args: Any) -> None:
+    kernel = binary.src.fn
+    # Triton 3.2 names the constants, and later releases give the position of each as a tuple.
+    constants = {
+        key if isinstance(key, str) else kernel.arg_names[key[0]]: value for key, value in binary.src.constants.items()
+    }
+    operands = dict(zip(kernel.arg_names, args, strict=False))
+    for name, value in operands.items():
+        is_fixed = name in constants or value is None
+        if is_fixed and constants.get(name, "an operand") != value:
+            raise RuntimeError(f"this binary of {kernel.__name__} was not compiled for {name}={value}")
+    operands |= constants
+    with _lock:
+        with _dry_launches():
+            _bind_grid(binary, grid)(*args)
+        _compute_values(kernel, tuple([operands[name] for name in kernel.arg_names]), grid, {})
+
+
+@contextlib.contextmanager
+def _dry_launches() -> Iterator[None]:
+    load_driver().standin_add_dry_depth(1)
+    try:
+        yield
+    finally:
+        load_driver().standin_add_dry_depth(-1)
+
+
+def _compute_values(kernel: JITFunction, args: tuple[Any, ...], grid: Any, options: dict[str, Any]) -> None:
+    if callable(grid) or grid[0] <= float(os.environ.get("STANDIN_TRITON_PROGRAMS", "inf")):
+        _interpret_kernel(kernel, args, grid, options)
+        if torch.cuda.is_current_stream_capturing():
+            _add_to_graph(kernel, args, grid, options)
 
 
 def _add_to_graph(kernel: JITFunction, args: tuple[Any, ...], grid: Any, options: dict[str, Any]) -> None:

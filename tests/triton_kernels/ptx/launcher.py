@@ -39,9 +39,9 @@ def execute_launches(target: str) -> Iterator[list[CompiledKernel]]:
         finally:
             pieces.clear()
 
-    def launch(name, device, grid, *arguments, **constants):
+    def launch(kernel, grid, *arguments):
         with compile_launches(target) as binaries:
-            compile_launch(name, device, grid, *arguments, **constants)
+            compile_launch(kernel, grid, *arguments)
         tensors = [argument for argument in arguments if isinstance(argument, torch.Tensor)]
         _execute_grid(binaries[0], grid, arguments, GlobalMemory([*pieces, *tensors]))
         executed.append(binaries[0])
@@ -55,7 +55,7 @@ def _execute_grid(binary: CompiledKernel, grid: Sequence[int], arguments: Sequen
     patterns = [_encode_argument(argument) for argument in arguments if argument is not None]
     assert 0 <= len(program.parameters) - len(patterns) <= _MAX_SCRATCH_POINTERS
     named = dict(zip(program.parameters, patterns, strict=False))
-    width, height, *_ = *grid, 1
+    width, height, _ = grid
     with np.errstate(all="ignore"):
         for position in itertools.product(range(width), range(height)):
             Block(position, WARP * binary.metadata.num_warps, binary.metadata.shared, memory, named).run(program)

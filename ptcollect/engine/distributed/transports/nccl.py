@@ -97,7 +97,7 @@ class StreamOrderedTransport(BackendTransport):
         if kind == "all_to_all" and not self._has_run_all_to_all:  # it uses point-to-point connections
             self._has_run_all_to_all = True
             release_cached_memory(self.device)
-        if kind != "reduce_scatter":  # any dtype works as bytes
+        if kind != "reduce_scatter" and given.dtype != torch.uint8:  # any dtype works as bytes
             out, given = out.view(torch.uint8), given.view(torch.uint8)
         work = groups.start_collective(self._get_backend(), kind, *self._hold([out, given]))
         return self._track(f"the {kind} of", given.nbytes, [work])
