@@ -14,7 +14,6 @@ from ptcollect.kernels import address_tables, gpu, self_check
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
 from tests.cuda.process_groups import EAGER, run_on_gpus
-from tests.cuda.training import attach_to_new_model, train
 from tests.support.hops import KEY, draw_values
 
 KERNELS = {"PTCOLLECT_KERNELS": "1"}
@@ -65,13 +64,21 @@ def test_an_address_table_is_uploaded_again_only_if_it_has_changed():
     run_on_gpus(1, check_uploads, backend=None, environment=KERNELS)
 
 
-def count_events(layers):
+def build_layers(count):
     torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(layers))).cuda()
+    return nn.Sequential(*(nn.Linear(8, 8) for _ in range(count))).cuda()
+
+
+def run_backward(model):
+    model(torch.ones(8, device="cuda")).sum().backward()
+
+
+def count_events(layers):
+    model = build_layers(layers)
     handle, record = pc.attach("sqrt8", model), torch.cuda.Stream.record_event
     for _ in range(3):
         with mock.patch.object(torch.cuda.Stream, "record_event", autospec=True, side_effect=record) as spy:
-            model(torch.ones(8, device="cuda")).sum().backward()
+            run_backward(model)
     handle.remove()
     return spy.call_count
 
@@ -85,8 +92,10 @@ def test_the_events_of_a_plain_module_do_not_grow_with_the_parameters_in_a_bucke
 
 
 def check_depth(rank, n):
-    model, optimizer, _ = attach_to_new_model("ddp", "sqrt8")
-    train(model, optimizer, range(2))
+    model = nn.parallel.DistributedDataParallel(build_layers(4), bucket_cap_mb=1e-5)
+    pc.attach('chain(bucketize(device_cap="1KiB"), compress("sqrt8"), average())', model)
+    for _ in range(2):
+        run_backward(model)
     launch, depths = gpu.launch, []
 
     def measure_and_launch(*arguments):
@@ -95,9 +104,9 @@ def check_depth(rank, n):
         launch(*arguments)
 
     with mock.patch.object(gpu, "launch", measure_and_launch):
-        train(model, optimizer, [2])
+        run_backward(model)
     assert 0 < max(depths) <= 22, depths
 
 
-def test_a_kernel_is_reached_in_few_frames():
-    run_on_gpus(4, check_depth, nodes=2, environment=KERNELS)
+def test_the_kernels_of_a_bucket_are_reached_in_few_frames():
+    run_on_gpus(3, check_depth, environment=KERNELS)

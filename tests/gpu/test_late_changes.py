@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from tests.gpu.devices import DEVICE, enter_new_stream, run_on_device
+from tests.gpu.devices import DEVICE, ON_STANDINS, enter_new_stream, run_on_device
 from tests.gpu.test_average import BACKEND, use_kernels
 from tests.support.gathering import at_rank_0
 
@@ -43,12 +43,13 @@ def move_to_device(tree, rank, change):
 def check_changes(rank, n, nodes, text):
     os.environ["GROUP_RANK"] = str(nodes[rank])
     pipeline, kept = pc.parse(text), []
+    is_fused = not ON_STANDINS or (text, n) == ("sqrt8", 3)  # Triton's interpreter takes long for each case
     for step, change in enumerate(CHANGES):
         trees = [draw(each, step, change) for each in range(n)]
         options = {"loss_scale": 1024.0} if change == "loss scale" else {}
         run = at_rank_0(lambda: pc.simulate(pipeline, trees, nodes=nodes, backend=BACKEND, **options))  # noqa: B023
         donate = change in ("donation", "nan", "one tensor")
-        with use_kernels(fused=True), enter_new_stream() if change == "stream" else contextlib.nullcontext():
+        with use_kernels(fused=is_fused), enter_new_stream() if change == "stream" else contextlib.nullcontext():
             leaves = move_to_device(trees[rank], rank, change)
             result = pipeline(leaves, donate=donate, **options)
             kept.append((change, result, run.trees[rank]))

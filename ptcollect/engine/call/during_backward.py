@@ -86,7 +86,8 @@ class DuringBackward(Pipeline):
 
         # Backward has ended: run on the leaves that it has really delivered.
         delivered = arrivals.take(_sort_paths(arrivals.usage.paths, arrivals))
-        whole = WithSparse(Chain(stages)) if reuse is None else Chain((Committing(head, reuse), *rest))
+        whole = _join_stages(stages if reuse is None else (Committing(head, reuse), *rest))
+        whole, context = (WithSparse(whole) if arrivals.usage.sparse else whole).enter_settings(context)
         return await whole.apply(Donated(delivered) if isinstance(tree, Donated) else delivered, state, context)
 
     async def _prepare_stages(self, context: Context) -> tuple[Pipeline, ...] | None:
