@@ -14,11 +14,12 @@ from ptcollect.errors import warn_caller
 from ptcollect.stages.comm.requests import AllReduce, Collective, Exchange, Request
 
 _EXCHANGE = 70e-6  # seconds
-_DEVICE_EXCHANGE = 150e-6  # with the launch of its batch of messages
+_DEVICE_EXCHANGE = 110e-6  # with the launch of its batch of messages
 _PLAIN_MESSAGE = 30e-6
 _BATCHED_MESSAGE = 70e-6  # with its share of one encoding for all peers
 _ENCODED_MESSAGE = 150e-6  # with an encoding and a decoding
 _COLLECTIVE = 400e-6  # with its share of the work on a bucket
+_DEVICE_COLLECTIVE = 270e-6  # the same, with the kernels that a plan has bound
 
 GPU_STEP = 0.25
 """Seconds of a typical training step on a GPU."""
@@ -34,7 +35,9 @@ def estimate_host_seconds(request: Request[Any], *, in_stream: bool) -> float:
         return exchange + len(request.send) * (_ENCODED_MESSAGE if is_encoded else _PLAIN_MESSAGE)
     if isinstance(request, Collective) and not in_stream:
         return _COLLECTIVE + (len(request.ranks) - 1) * _PLAIN_MESSAGE
-    return _COLLECTIVE if isinstance(request, (Collective, AllReduce)) else 0.0
+    if isinstance(request, (Collective, AllReduce)):
+        return _DEVICE_COLLECTIVE if in_stream else _COLLECTIVE
+    return 0.0
 
 
 class HostCostWarning:
