@@ -50,7 +50,8 @@ LIMITS = {
     "int8": Limits(launches=7, kernels=2.5, cpu_time=32, python=28_000, uplink=0.51),
     "low_rank": Limits(launches=1, kernels=4.5, cpu_time=22, python=30_000, uplink=0.02),
     "topk": Limits(launches=14, kernels=9, cpu_time=55, python=62_000, uplink=0.04),
-    "diloco": Limits(launches=14, kernels=6.5, cpu_time=32, python=37_000, uplink=0.51),
+    # A round begins with the vote on edits.
+    "diloco": Limits(launches=14, kernels=6.5, cpu_time=32, python=37_000, uplink=0.51, control_passes=3),
     # The uplink includes FSDP2's two all-gathers of the weights.
     "fsdp int8": Limits(launches=1.5, kernels=16, cpu_time=8, python=36_000, uplink=1.95, control_passes=3),
 }

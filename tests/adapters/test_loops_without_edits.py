@@ -10,9 +10,8 @@ from torch import nn
 from torch.nn import functional
 
 import ptcollect as pc
-from ptcollect.adapters.parameters import edit_rounds
 from ptcollect.adapters.parameters.sampler import Sampler
-from tests.adapters.test_edits import DILOCO, EVERY, build_model, flatten, prune, run_backward, start, train
+from tests.adapters.test_edits import DILOCO, EVERY, build_model, flatten, prune, run_backward
 from tests.support.ranks import on_ranks
 
 ROWS = 2000
@@ -141,14 +140,3 @@ def test_a_whole_model_that_sync_params_has_seen_loads_with_weights_only():
     file.seek(0)
     with torch.serialization.safe_globals([nn.Linear]):
         assert torch.equal(torch.load(file, weights_only=True).weight, model.weight)
-
-
-@on_ranks(2, editor=(None, 1))
-def test_a_round_sends_a_vote_only_if_a_rank_has_an_edit(rank, n, editor):
-    model, optimizer, _ = start()
-    train(model, optimizer, rank, range(EVERY + 1))
-    if rank == editor:
-        prune(model)
-    with mock.patch.object(edit_rounds, "find_flags", wraps=edit_rounds.find_flags) as vote:
-        train(model, optimizer, rank, range(EVERY + 1, 4 * EVERY))
-    assert vote.call_count == (editor is not None)

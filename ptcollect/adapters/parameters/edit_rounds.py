@@ -57,7 +57,6 @@ class EditVotes:
         self._replies: dict[int, Future[Reply]] = {}
         """The votes of the delayed rounds in flight, by the step that has sent them."""
         self._first_step = 0
-        self._waived_step: int | None = None
         self._restarts = range(0)
         """The latest consecutive periods in which most of the weights were restarted."""
 
@@ -88,7 +87,6 @@ class EditVotes:
     def restart(self, step: int = 0) -> None:
         """Drop the votes in flight. Those of the steps before `step` are sent when their rounds arrive."""
         self._replies, self._first_step = {}, step
-        self._waived_step = None
 
     def announce(self, step: int) -> None:
         """Start the vote in the background if `step` sends a delayed round."""
@@ -108,29 +106,24 @@ class EditVotes:
 
     def has_announced_edits(self, step: int) -> bool:
         """Return whether a rank has announced edits for the delayed round that arrives at `step`."""
-        reply = self._replies.get(find_send_step(self._pipeline, step))
+        sent_at = find_send_step(self._pipeline, step)
+        reply = self._replies.get(sent_at)
+        if reply is not None and reply.exception() is not None:
+            del self._replies[sent_at]  # it raises once; when the step is repeated, the ranks vote on arrival
         return reply is not None and bool(reply.result().result)
 
     def find_last_covered(self, step: int) -> int:
         """Return the last step whose edits the round at `step` handles."""
         return find_send_step(self._pipeline, step) if self._pipeline.prefetches else step
 
-    def has_own_edits(self, step: int) -> bool:
-        """Return whether this rank has edits for the round at `step`. This waits for the device."""
-        return self._is_needed and bool(self._edits.has_edits(self.find_last_covered(step)))
-
-    def waive(self, step: int) -> None:
-        """Record that the round at `step` needs no vote, because all ranks know that none has edits."""
-        self._waived_step = step
-
     def vote(self, step: int) -> bool:
         """Return whether the round at `step` has edits to handle. All ranks must call this."""
-        if not self._is_needed or step == self._waived_step:
+        if not self._is_needed:
             return False
         covered = self.find_last_covered(step)
         if covered in self._replies:
             return bool(self._replies.pop(covered).result().result)
-        has_edits = self.has_own_edits(step)
+        has_edits = bool(self._edits.has_edits(covered))
         return has_edits if self.is_local else bool(find_flags(self._caller, {"edits": has_edits}, self._group))
 
     @contextmanager

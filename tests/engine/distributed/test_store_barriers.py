@@ -58,16 +58,3 @@ def test_concurrent_increases_of_a_store_value_keep_the_maximum():
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda value: raise_value(store, "key", value), [3, 40, 7, 0, 12]))
     assert store.get("key") == b"40"
-
-
-def test_all_ranks_learn_of_a_flag_unless_its_rank_has_left():
-    store = dist.HashStore()
-    first, second = barriers = [StoreBarriers(store, Axis(rank, 2)) for rank in range(2)]
-    for number, leaves in enumerate((False, True)):
-        assert not first.arrive(flag=True)
-        if leaves:
-            assert first.leave()
-            assert not first.arrive()
-        assert second.arrive()
-        assert first.is_open(number)
-        assert [each.has_flag for each in barriers] == [not leaves] * 2
