@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import torch
 import torch.distributed as dist
@@ -76,9 +76,8 @@ def disable_all_reduces(
         undo.callback(pause_python_reducer(ddp))
         if is_replicate_ddp(ddp):
             undo.push(wrap_replicate_forward(ddp, _call_without_flags))
-        else:
-            undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
-            undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
+        else:  # forward hooks would miss ddp.forward(x)
+            undo.callback(wrap_method(ddp, "forward", partial(_forward_without_flags, ref(ddp))))
         if hasattr(ddp, "finalize_backward"):  # it raises if nothing was reduced
             undo.callback(wrap_method(ddp, "finalize_backward", lambda _: None))
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
@@ -126,7 +125,7 @@ _disabled: WeakKeyDictionary[torch.nn.Module, _Pause] = WeakKeyDictionary()
 
 @eager
 def _clear_flags(ddp: Any, *_: object) -> None:
-    if ddp in _disabled:  # a copy has these hooks too
+    if ddp in _disabled:  # stored pickles of a model have this function and the next as forward hooks
         _disabled[ddp].flags = {name: getattr(ddp, name) for name in _FLAGS}
         vars(ddp).update(dict.fromkeys(_FLAGS, False))
 
@@ -137,6 +136,18 @@ def _restore_flags(ddp: Any, inputs: object, output: object) -> None:
         vars(ddp).update(_disabled[ddp].flags)
         if _disabled[ddp].in_join and output is not None:
             _refuse_uneven_inputs(ddp, has_joined=False)
+
+
+def _forward_without_flags(find_ddp: Callable[[], Any], forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run DDP's `forward` as under ``no_sync()``. With `eager`, ``torch.compile(ddp)`` would compile nothing."""
+    ddp = find_ddp()  # another library may have replaced the method with a plain function
+    _clear_flags(ddp)
+    output = None
+    try:
+        output = forward(*args, **kwargs)
+    finally:
+        _restore_flags(ddp, args, output)
+    return output
 
 
 @eager
