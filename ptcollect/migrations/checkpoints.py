@@ -26,8 +26,8 @@ def _migrate_replica(replica: State) -> State:
     """Return a replica in the current layout. Format 2 held each optimizer's state dict in torch's layout only."""
     last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
     optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
-    edits = {"edits": migrate_edits(replica["edits"], replica["weights"], optimizers)} if "edits" in replica else {}
-    return {"new": []} | replica | edits | {"last_trained": last_trained, "optimizers": optimizers}
+    edits = migrate_edits(replica.get("edits"), replica["weights"], optimizers)
+    return {"new": []} | replica | {"edits": edits, "last_trained": last_trained, "optimizers": optimizers}
 
 
 def _migrate_optimizer(saved: State) -> State:
