@@ -19,12 +19,16 @@ import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.checkpoint import PerRank
+from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.integrations.accelerate_exports import ExportWatch
 from ptcollect.integrations.accelerate_saves import AcceleratorSaves, name_run, read_records
 from ptcollect.integrations.binding import MetricsLog
+from ptcollect.integrations.loaded_weights import record_loads
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import gather_objects
 from ptcollect.integrations.resuming import has_state, refuse_saved_state, resume
+from ptcollect.stages.inputs import runs_on_weights
 
 
 class _Entry:
@@ -41,6 +45,7 @@ class _Entry:
         self.held: Attachment | None = handle
         """None once ``free_memory`` has released it."""
         self.remove_save_hook: Callable[[], None] = lambda: None
+        self.exports: ExportWatch | None = None
 
 
 class AcceleratorHooks:
@@ -56,6 +61,7 @@ class AcceleratorHooks:
         undo.callback(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
         # accelerate has no hooks at these points.
         undo.callback(wrap_method(accelerator, "load_state", self._load_state))
+        undo.callback(wrap_method(accelerator, "save_state", self._run_unwatched))
         undo.callback(wrap_method(accelerator, "log", self._log))
         undo.callback(wrap_method(accelerator, "save_model", self._save_average))
         undo.callback(wrap_method(accelerator, "end_training", self._finish_first))
@@ -71,6 +77,8 @@ class AcceleratorHooks:
         entry = self._entries[number] = _Entry(handle, name, self._trial)
         # A hook of its own keeps its place among the user's hooks.
         entry.remove_save_hook = self._accelerator.register_save_state_pre_hook(partial(self._save, number)).remove
+        if runs_on_weights(handle.pipeline) and handle._sends_in_finish and self._accelerator.is_main_process:
+            entry.exports = ExportWatch(handle)
         handle.on_remove(partial(self._drop_entry, number))
 
     def _drop_entry(self, number: int) -> None:
@@ -129,8 +137,25 @@ class AcceleratorHooks:
     def _note_checkpoint(self, models: object, folder: str) -> None:
         self._checkpoint = folder
 
+    def _run_unwatched(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            for entry in self._entries.values():
+                if entry.exports is not None:
+                    stack.enter_context(entry.exports.pause())
+            return method(*args, **kwargs)
+
+    def _load_recorded(self, load: Callable[[], None]) -> dict[int, set[str]]:
+        """Call `load`, and return the names of the tensors that it has written into the model of each handle."""
+        stored: dict[int, set[str]] = {number: set() for number in self._entries}
+        with ExitStack() as stack:
+            for number, handle in self._list_handles().items():
+                if runs_on_weights(handle.pipeline):
+                    stack.enter_context(record_loads(handle._arguments.model, stored[number]))
+            self._run_unwatched(load)
+        return stored
+
     def _load_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        method(*args, **kwargs)  # gives every rank the weights of the first
+        stored = self._load_recorded(partial(method, *args, **kwargs))  # gives every rank the weights of the first
         self._collect_released()  # a finished trial would try to load another model's state
         handles = self._list_handles()
         records = read_records(self._checkpoint)
@@ -143,7 +168,7 @@ class AcceleratorHooks:
             is_left_out = name != entry.name and name not in (records or ())  # the user may have loaded it
             if not is_left_out and not self._is_loaded_by_accelerate(handle, entry):
                 handle.reset()
-                load = resume if entry.has_state else refuse_saved_state
+                load = partial(resume, stored=stored[number]) if entry.has_state else refuse_saved_state
                 load(handle, Path(self._checkpoint, name), None if records is None else records.get(name, SaveRecord()))
             entry.metrics = MetricsLog(weakref.proxy(handle), handle._steps, entry.name)
 
@@ -166,9 +191,18 @@ class AcceleratorHooks:
             return method(*args, **kwargs)
 
     def _finish_first(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        for handle in reversed(self._list_handles().values()) if dist.is_initialized() else ():
+        handles = self._list_handles() if dist.is_initialized() else {}
+        watches = [self._entries[number].exports for number in handles]
+        has_saved_replica = any(watch is not None and watch.has_saved_replica for watch in watches)
+        for handle in reversed(handles.values()):
             handle.finish()
         method(*args, **kwargs)  # it destroys the group
+        if has_saved_replica:  # only now, so that no rank waits for this one, and the trackers have ended
+            raise PipelineError(
+                "accelerator.end_training(): the model's state dict was taken after local steps that the ranks had not "
+                "averaged, so a file that was saved from it holds one rank's model. Call handle.finish() on all ranks "
+                "before the final save, or save with accelerator.save_model(), which averages the ranks' models"
+            )
 
 
 def _writes_weights(accelerator: Any) -> bool:

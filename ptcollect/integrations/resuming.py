@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,13 +13,13 @@ import torch
 from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.checks.samples import is_samplable
+from ptcollect.adapters.parameters.optimizer_state import list_setting_keys
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.replicas import list_saved_weights
+from ptcollect.integrations.loaded_weights import select_weights
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import find_parts, gather_objects, load_parts
 from ptcollect.stages.inputs import runs_on_weights
@@ -32,8 +31,11 @@ def has_state(pipeline: Pipeline) -> bool:
     return pipeline.stateful or runs_on_weights(pipeline)
 
 
-def resume(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
-    """Load the state in `folder`, inside a framework's checkpoint, if it is that of `record`. All ranks call this."""
+def resume(handle: Attachment, folder: Path, record: SaveRecord | None, stored: Container[str]) -> None:
+    """Load the state in `folder`, inside a framework's checkpoint, if it is that of `record`. All ranks call this.
+
+    `stored` is as for `load_state`.
+    """
     waiver = _name_waiver(handle, folder, record)
     may_lack_parts = waiver is None or any(gather_objects(waiver.exists()))
     how_to_skip = f"delete the folder {folder} on all machines"
@@ -41,7 +43,7 @@ def resume(handle: Attachment, folder: Path, record: SaveRecord | None) -> None:
         how_to_skip += f", and create the empty file {waiver}"
     is_separate_save = bool(record and record.run and not record.is_joint)
     is_partial = is_separate_save and handle.slot.ranks > 1
-    load = partial(load_state, handle, is_partial=is_partial)
+    load = partial(load_state, handle, stored=stored, is_partial=is_partial)
     single_file = folder.with_name("ptcollect.pt")  # written by the callback that earlier manuals showed
     with add_advice(f"{how_to_skip}. To resume with the first rank's state, leave only its file in that folder"):
         if load_parts(handle, folder, record, load, may_lack_parts=may_lack_parts):
@@ -70,9 +72,9 @@ def load_state(
     handle: Attachment,
     state: State,
     *,
+    stored: Container[str],
     is_alone: bool = False,
     is_partial: bool = False,
-    stored: Container[str] | None = None,
 ) -> None:
     """Load `state`, but keep the weights and settings that the user has changed.
 
@@ -81,9 +83,9 @@ def load_state(
     Args:
         handle: the handle that resumes.
         state: what its ``state_dict`` returned.
+        stored: the names of the tensors that the framework has loaded from the checkpoint's model.
         is_alone: whether this rank trains without the other ranks of the world.
         is_partial: whether some ranks have not saved, so that the model may be an average with unknown weights.
-        stored: the names of the tensors in the checkpoint's model, if the framework tells them.
     """
     if not runs_on_weights(handle.pipeline):
         handle.load_state_dict(state)
@@ -91,28 +93,33 @@ def load_state(
     optimizers, schedulers = handle._arguments.optimizers, handle._list_schedulers()
     gather = _wrap_in_list if is_alone else gather_objects
     settings = Settings(optimizers, schedulers)
-    tensors = _select_weights(handle)
+    tensors = select_weights(handle._arguments.model)
     samples = [sample_weights(weights, tensors) for weights in list_saved_weights(state.get("replicas", {}))]
     samples = [sample for each in gather(samples) for sample in each]
     differing = [] if is_partial else list_outside(sample_weights(tensors, tensors), samples)
-    edited = _select_loaded(differing, tensors, stored)
+    edited = [name for name in differing if name in stored]  # the others still have their initial values
     values = {name: local(tensors[name]).detach().to("cpu", copy=True) for name in edited}
     handle.load_state_dict(state)
+    handle._end_resume()
 
     # As without ptcollect, the run continues from the checkpoint's model.
     for name, value in values.items():
         local(tensors[name]).detach().copy_(value)
     handle._note_edits(edited)
+    if edited:
+        _report_other_weights(handle, edited)
     settings.restore_edits(gather(Settings(optimizers, schedulers).texts))
 
 
-def _select_loaded(names: list[str], tensors: Leaves, stored: Container[str] | None) -> list[str]:
-    """Return those `names` whose tensors come from the checkpoint. The others still have their initial values."""
-    if stored is not None:
-        return [name for name in names if name in stored]
-    # The checkpoint of an adapter leaves out the buffers and the frozen parameters of the other layers.
-    layers = {name.rpartition(".")[0] for name in names if tensors[name].requires_grad}
-    return [name for name in names if name.rpartition(".")[0] in layers]
+def _report_other_weights(handle: Attachment, names: list[str]) -> None:
+    logging.getLogger("ptcollect").warning(
+        "the checkpoint's model differs from the weights in the state of %r, in %d of its tensors, such as %r: "
+        "training continues from the checkpoint's model. If that is an EMA or another copy, leave those tensors out "
+        "of the model's load to continue from the trained weights",
+        handle,
+        len(names),
+        names[0],
+    )
 
 
 def _wrap_in_list(value: Any) -> list[Any]:
@@ -153,8 +160,6 @@ def _name_waiver(handle: Attachment, folder: Path, record: SaveRecord | None) ->
 # edit. If the framework has loaded no optimizer, the schedule is merely at its start, which alone is no edit.
 
 
-# Those of wrappers that take **kwargs, and those that torch's schedulers add.
-_USUAL_KEYS = {"lr", "weight_decay", "betas", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
 _PROGRESS_KEYS = {"last_epoch", "_step_count", "_last_lr", "_schedulers"}  # of torch's schedulers
 
 
@@ -174,7 +179,7 @@ class Settings:
         self._optimizers, self._schedulers = optimizers, schedulers
         values: dict[SettingKey, Any] = {}
         for index, optimizer in enumerate(optimizers):
-            keys = _list_setting_keys(optimizer)
+            keys = list_setting_keys(optimizer)
             for number, group in enumerate(optimizer.param_groups):
                 values |= {SettingKey(index, number, key): group[key] for key in group.keys() & keys}
         for name, scheduler in schedulers.items():
@@ -212,15 +217,6 @@ def _has_state(optimizers: list[Any]) -> bool:
     return any(getattr(optimizer, "state", None) for optimizer in optimizers)
 
 
-def _list_setting_keys(optimizer: Any) -> set[str]:
-    """Return the keys of a group that are known to be settings. Others may be state, such as a count of steps."""
-    keys = set(_USUAL_KEYS)
-    for kind in type(optimizer).__mro__[:-1]:
-        with suppress(TypeError, ValueError):  # a compiled class may have no signature
-            keys.update(inspect.signature(kind.__init__).parameters)  # type: ignore[misc]
-    return keys - {"params"}
-
-
 def _describe(value: object) -> str:
     """Return a text that is equal for equal values; empty for what is not a plain value."""
     if isinstance(value, Tensor):
@@ -238,11 +234,6 @@ def _describe(value: object) -> str:
 
 _ELEMENTS = 255  # odd, to reach all columns of a matrix
 _RTOL, _ATOL = 2**-7, 1e-7  # weights may have been stored in bf16 or fp16
-
-
-def _select_weights(handle: Attachment) -> Leaves:
-    tensors = handle._claim.parameters | select_replicated_buffers(handle._arguments.model)
-    return {name: tensor for name, tensor in tensors.items() if is_samplable(tensor)}
 
 
 def sample_weights(weights: Mapping[str, Tensor], names: Iterable[str]) -> Leaves:

@@ -63,6 +63,11 @@ class LocalSteps:
         """Return how many of the last steps have left the ranks with different weights."""
         return min(count_unaveraged_steps(self._pipeline, self._steps), self._steps - self._averaged_at)
 
+    @property
+    def are_pending(self) -> bool:
+        """Whether the ranks' weights differ, because of steps that nothing has averaged."""
+        return bool(self.count_unaveraged() or self._postponed)
+
     def end(self, how: str) -> None:
         """End the run, and warn if it has local steps that were never averaged, unless an exception ends it."""
         if self not in _runs:

@@ -17,6 +17,7 @@ from ptcollect.adapters.checks.ignored_weights import ignores_weights
 from ptcollect.adapters.parameters.edit_rounds import EditVotes
 from ptcollect.adapters.parameters.step_counter import PassCounter
 from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.engine.distributed.board import Board
 from ptcollect.engine.distributed.control import find_flags
 from ptcollect.engine.distributed.gate import Gate, Obstacle, Progress, create_gate
 from ptcollect.errors import CallMismatchError, PipelineError, PtcollectError
@@ -131,14 +132,10 @@ class Meetings:
             if earlier == self._collectives and not self.postponed:
                 gate.commit_to_round()
                 return None
-            return self._meet(gate)
-        obstacle = self._meet(gate, partial(self._votes.has_own_edits, step))
-        if obstacle is None and not gate.may_have_flag:
-            self._votes.waive(step)
-        return obstacle
+        return self._meet(gate)
 
-    def _meet(self, gate: Gate, read_flag: Callable[[], bool] = bool) -> Obstacle | None:
-        if (obstacle := gate.meet_for_round(read_flag)) is None:
+    def _meet(self, gate: Gate) -> Obstacle | None:
+        if (obstacle := gate.meet_for_round()) is None:
             self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
         return obstacle
 
@@ -147,6 +144,11 @@ class Meetings:
         gate = self._find_gate()
         all_meet = self._weights.exchanges_on_arrival(step) if self._pipeline.prefetches else self._waits_for_all
         return gate.share_note(note) if gate and all_meet else None
+
+    def open_board(self) -> Board | None:
+        """Call `Gate.open_board`; return None if the ranks share no store."""
+        gate = self._find_gate()
+        return None if gate is None else gate.open_board()
 
     def refuse_lost_rounds(self, owner: str, optimizers: Iterable[Any]) -> None:
         """Raise in place of the round for which the ranks have just met, if one of `optimizers` ignores the weights."""

@@ -36,6 +36,7 @@ from typing import Any, NamedTuple
 
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from ptcollect.engine.distributed.board import Board
 from ptcollect.engine.distributed.communicator import Communicator
 from ptcollect.engine.distributed.control import gather_counts
 from ptcollect.engine.distributed.engine import _communicator_of, _list_communicators
@@ -106,6 +107,7 @@ class Gate:
         self._calls = StoreBarriers(PrefixStore("calls", store), place)
         self._notices = Notices(PrefixStore("notices", store), list_communicators)
         self._place = place
+        self._boards = 0
         self._pause = place.size / _READS_PER_SECOND
         self._is_waiting = self._has_left = self._is_abandoned = False
         self.announce_end: Callable[[], None] = partial(_set_flag, store, _ENDED)
@@ -133,19 +135,12 @@ class Gate:
 
     # Rounds.
 
-    def meet_for_round(self, read_flag: Callable[[], bool] = bool) -> Obstacle | None:
+    def meet_for_round(self) -> Obstacle | None:
         """Wait for all ranks at the barrier before the next local SGD synchronization.
 
         If a peer is blocked in another operation, leave the barrier and return that operation as an `Obstacle`.
-        `read_flag` returns this rank's share of `may_have_flag`. It is called once the loop's collectives have ended,
-        so it may wait for the device.
         """
-        return self._run(partial(self._meet, self._rounds, read_flag))
-
-    @property
-    def may_have_flag(self) -> bool:
-        """Whether any rank has set its flag at the round for which the ranks have just met, or that is unknown."""
-        return self._is_abandoned or self._rounds.has_flag
+        return self._run(partial(self._meet, self._rounds))
 
     def share_note(self, note: Any) -> Callable[[], list[Any]] | None:
         """Leave `note` for the peers before `meet_for_round`; return None if the barrier is disabled.
@@ -191,6 +186,11 @@ class Gate:
         self._rounds.arrive()
 
     # Calls.
+
+    def open_board(self) -> Board:
+        """Return the next board. The ranks get the same one if they have called this equally often."""
+        self._boards += 1
+        return Board(PrefixStore(f"boards/{self._boards}", self._store), self._communicator.widest_dim.timeout)
 
     def meet_for_call(self, value: int, *, is_urgent: bool) -> int:
         """Wait at the barrier before a user's call such as ``finish()``, and return the maximum `value` over all ranks.
@@ -239,10 +239,10 @@ class Gate:
         finally:
             self._is_waiting, stalls.meeting = False, None
 
-    def _meet(self, barriers: StoreBarriers, read_flag: Callable[[], bool] = bool) -> Obstacle | None:
+    def _meet(self, barriers: StoreBarriers) -> Obstacle | None:
         number, round_number = barriers.arrivals, self._rounds.arrivals
         obstacle = self._wait_until(lambda: not self._notices.has_pending(includes_host=True), barriers, round_number)
-        if obstacle is not None or barriers.arrive(flag=read_flag()):
+        if obstacle is not None or barriers.arrive():
             return obstacle
         try:
             obstacle = self._wait_until(partial(barriers.is_open, number), barriers, round_number)
@@ -424,31 +424,25 @@ def _find_last_entered(*_version: object) -> dict[str, int]:
 # `StoreBarriers`: a sequence of barriers in a store, from which a rank can withdraw until all ranks have arrived.
 
 
-# A barrier's counter has three fields: the arrivals, the flags, and the stamp of the last rank that has left.
-_FLAG, _STAMP = 1 << 20, 1 << 40
+_STAMP = 1 << 32  # the digits above this name the rank that has left last
 _KEPT = 1024  # barriers whose keys stay in the store; a delayed round waits for one of the last few
 
 
 class StoreBarriers:
     """A numbered sequence of non-blocking barriers in a store.
 
-    Each barrier is a counter of arrivals, and opens when the count reaches the number of ranks. The same counter
-    tells whether a rank has arrived with a flag.
+    Each barrier is a counter of arrivals, and opens when the count reaches the number of ranks.
     """
 
     def __init__(self, store: Store, place: Axis) -> None:
         self._store, self._place = store, place
         self.arrivals = 0
         """How many barriers this rank has arrived at, which is also the number of its next one."""
-        self.has_flag = False
-        """Whether any rank has set a flag at the barrier that this rank has last found open."""
-        self._increment = 1
 
-    def arrive(self, *, flag: bool = False) -> bool:
+    def arrive(self) -> bool:
         """Register this rank at the next barrier, and return whether all ranks have now arrived."""
         number = self.arrivals
-        self._increment = 1 + flag * _FLAG
-        is_open = self._read_counter(self._store.add(str(number), self._increment))
+        is_open = self._store.add(str(number), 1) % _STAMP == self._place.size
         self.arrivals += 1
         if is_open and number >= _KEPT:
             self._store.delete_key(str(number - _KEPT))
@@ -456,28 +450,20 @@ class StoreBarriers:
 
     def is_open(self, number: int) -> bool:
         """Return whether all ranks have arrived at barrier `number`. This rank must have arrived already."""
-        return self._read_counter(int(self._store.get(str(number))))
-
-    def _read_counter(self, counter: int) -> bool:
-        """Return whether `counter` is that of an open barrier, and if so record its flag."""
-        flags, count = divmod(counter % _STAMP, _FLAG)
-        is_open = count == self._place.size
-        if is_open:
-            self.has_flag = flags > 0
-        return is_open
+        return int(self._store.get(str(number))) % _STAMP == self._place.size
 
     def has_waiters(self) -> bool:
         """Return whether a peer is at this rank's next barrier."""
         key = str(self.arrivals)
-        return self._store.check([key]) and int(self._store.get(key)) % _FLAG > 0
+        return self._store.check([key]) and int(self._store.get(key)) % _STAMP > 0
 
     def leave(self) -> bool:
         """Withdraw from the last barrier unless all ranks have arrived at it, and return whether that succeeded."""
         key = str(self.arrivals - 1)
-        while not self._read_counter(counter := int(self._store.get(key))):
+        while (count := int(value := self._store.get(key)) % _STAMP) < self._place.size:
             # compare_set returns only the current value, so the stamp tells whose write it is.
-            stamped = str(counter % _STAMP - self._increment + (self._place.rank + 1) * _STAMP)
-            if self._store.compare_set(key, str(counter), stamped).decode() == stamped:
+            stamped = str(count - 1 + (self._place.rank + 1) * _STAMP)
+            if self._store.compare_set(key, value.decode(), stamped).decode() == stamped:
                 self.arrivals -= 1
                 return True
         return False

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TypeGuard
+
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -16,3 +18,11 @@ def compute_checksum(tensor: Tensor) -> Tensor:
     if data.is_complex():
         data = torch.view_as_real(data.resolve_conj())
     return data.view(_INTEGERS[data.itemsize]).sum(dtype=torch.int64)
+
+
+def has_checksum(value: object) -> TypeGuard[Tensor]:
+    """Return whether `value` is a tensor in plain memory, which `compute_checksum` can read."""
+    if not isinstance(value, Tensor):
+        return False
+    is_plain = type(value) in (Tensor, torch.nn.Parameter) or is_dtensor(value)
+    return is_plain and value.layout == torch.strided and not (value.is_meta or value.is_quantized)

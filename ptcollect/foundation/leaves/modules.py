@@ -33,6 +33,12 @@ def buffers_of(module: torch.nn.Module) -> dict[str, Tensor]:
     return _strip_wrapper_names(module, module.named_buffers())
 
 
+def list_own_tensors(module: torch.nn.Module) -> dict[str, Tensor]:
+    """The parameters and buffers of `module` itself, without those of its children, by attribute name."""
+    params = dict(module.named_parameters(recurse=False, remove_duplicate=False))
+    return params | dict(module.named_buffers(recurse=False, remove_duplicate=False))
+
+
 def ddp_of(module: object) -> DistributedDataParallel | None:
     """Return the DDP module that `module` is or wraps, as under torch.compile or a trainer, or None.
 

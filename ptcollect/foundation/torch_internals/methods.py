@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
@@ -30,6 +31,34 @@ class Patch:
         if self._wrapper is not None and getattr(self._owner, self._name) is self._wrapper:
             setattr(self._owner, self._name, self._original)
             self._original = self._wrapper = None
+
+
+class SharedPatches:
+    """Installs the patches of `list_patches` while any object holds them. It is first called when one does."""
+
+    def __init__(self, list_patches: Callable[[], list[Patch]]) -> None:
+        self._list_patches = functools.cache(list_patches)
+        self._holders: dict[int, weakref.finalize[[int], object]] = {}
+
+    def hold(self, holder: object) -> None:
+        """Keep the patches installed until `holder` is freed or passed to `release`."""
+        if id(holder) in self._holders:
+            return
+        self._holders[id(holder)] = weakref.finalize(holder, self._drop, id(holder))
+        self._holders[id(holder)].atexit = False  # a handler at exit may still need the patches
+        for patch in self._list_patches():
+            patch.install()
+
+    def release(self, holder: object) -> None:
+        """Undo `hold`."""
+        if id(holder) in self._holders:
+            self._holders[id(holder)]()
+
+    def _drop(self, identity: int) -> None:
+        del self._holders[identity]
+        if not self._holders:
+            for patch in self._list_patches():
+                patch.restore()
 
 
 class _ModuleFunction(functools.partial[Any]):
