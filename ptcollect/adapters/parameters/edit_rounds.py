@@ -10,7 +10,7 @@ of its own edits. That keeps them out of the sum of the ranks' pseudo-gradients,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 
@@ -45,9 +45,21 @@ def has_global_weights(pipeline: Pipeline) -> bool:
 
 
 class EditVotes:
-    """Tells the ranks of `group` at each round whether any of them has `edits`. `caller` names the call in errors."""
+    """Tells the ranks of `group` at each round whether any of them has `edits`.
 
-    def __init__(self, caller: str, pipeline: Pipeline, edits: Edits, group: Group | None, check: str) -> None:
+    `caller` names the call in errors. `release` discards the fragments in flight, so that they are sent again.
+    """
+
+    def __init__(
+        self,
+        caller: str,
+        pipeline: Pipeline,
+        edits: Edits,
+        group: Group | None,
+        check: str,
+        release: Callable[[], None],
+    ) -> None:
+        self._release = release
         self._caller, self._pipeline, self._edits, self._group = caller, pipeline, edits, group
         self._check = check
         self._is_needed = has_global_weights(pipeline)
@@ -107,10 +119,15 @@ class EditVotes:
     def has_announced_edits(self, step: int) -> bool:
         """Return whether a rank has announced edits for the delayed round that arrives at `step`."""
         sent_at = find_send_step(self._pipeline, step)
-        reply = self._replies.get(sent_at)
-        if reply is not None and reply.exception() is not None:
-            del self._replies[sent_at]  # it raises once; when the step is repeated, the ranks vote on arrival
-        return reply is not None and bool(reply.result().result)
+        return sent_at in self._replies and self._read_reply(sent_at)
+
+    def _read_reply(self, sent_at: int) -> bool:
+        """Wait for the vote of the step `sent_at`. A failed one raises once, and is repeated with its round."""
+        reply = self._replies[sent_at]
+        if reply.exception() is not None:
+            del self._replies[sent_at]
+            self._release()  # the fragment may have arrived on only some ranks
+        return bool(reply.result().result)
 
     def find_last_covered(self, step: int) -> int:
         """Return the last step whose edits the round at `step` handles."""
@@ -122,7 +139,9 @@ class EditVotes:
             return False
         covered = self.find_last_covered(step)
         if covered in self._replies:
-            return bool(self._replies.pop(covered).result().result)
+            has_edits = self._read_reply(covered)
+            del self._replies[covered]
+            return has_edits
         has_edits = bool(self._edits.has_edits(covered))
         return has_edits if self.is_local else bool(find_flags(self._caller, {"edits": has_edits}, self._group))
 

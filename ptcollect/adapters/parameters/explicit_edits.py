@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -73,7 +74,9 @@ class ExplicitEdits(LoopEdits):
         self.follow_parameters(params)
         check = options.get("check", "every_step")
         if self._votes is None or not self._votes.has_options(group, check):
-            self._votes = EditVotes("sync_params", pipeline, self.edits, group, check)
+            self._votes = EditVotes(
+                "sync_params", pipeline, self.edits, group, check, partial(release_prefetched, None)
+            )
         # The engine has yet to check a state that is new or loaded.
         is_whole = not is_consolidated(state) and all(key in state for key in pipeline.by_state_key)
         # If each call is a round, any number of optimizer steps may precede the first.

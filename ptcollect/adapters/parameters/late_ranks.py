@@ -1,7 +1,8 @@
-"""Resuming from per-rank checkpoints of which some were saved before a synchronization round and others after it.
+"""Lets a rank continue that has missed the result of a synchronization round which its peers have taken.
 
-A rank that has skipped a step saves before the round that its peers have already taken. That round cannot be repeated,
-and it holds the late rank's steps anyway, so the late rank continues from the model of a rank that is ahead.
+A rank that has skipped a step saves its part of a checkpoint before that round. A rank can also fail in a round after
+it has sent its part. The round cannot be repeated, and it holds the late rank's steps anyway, so the late rank
+continues from the model of a rank that is ahead.
 """
 
 from __future__ import annotations
@@ -41,7 +42,27 @@ def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: Befo
         f"{problem}. The ranks with older checkpoints continue from the weights of the other ranks; {_ADVICE}",
         RuntimeWarning,
     )
+    _copy_to_late_ranks(weights, steps, last, before_write)
+    return last
 
+
+def restore_failed_ranks(weights: WeightSync, before_write: BeforeWrite) -> int:
+    """Do the same for the ranks on which a round has failed although others have completed it, without a warning.
+
+    All ranks must call this before the first round after a failed one.
+    """
+    group = drop_shard_dims(weights.run_options["group"], weights.shard)
+    steps = [each[0] for each in gather_counts("the first round after an error", [weights.steps], group)]
+    if not all(map(weights.pipeline.quiet, range(min(steps), max(steps)))):
+        # A late rank then takes the local steps that follow, which keeps the ranks' counts of calls equal.
+        _copy_to_late_ranks(weights, steps, weights.steps + 1, before_write)
+    return max(steps)
+
+
+def _copy_to_late_ranks(weights: WeightSync, steps: list[int], next_step: int, before_write: BeforeWrite) -> None:
+    """Continue at `next_step` from the model of the rank with the most `steps`, if this rank has missed a round."""
+    pipeline, group = weights.pipeline, drop_shard_dims(weights.run_options["group"], weights.shard)
+    last = max(steps)
     weights.apply_edits()
     params = {name: local(param).detach() for name, param in weights.select_shared().items()}
     # A residual holds this rank's own compression error.
@@ -50,9 +71,8 @@ def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: Befo
     if not all(map(pipeline.quiet, range(weights.steps, last))):
         write_tensors(params, {name: first["params"][name].to(param) for name, param in params.items()}, before_write)
         stages = {key: weights.state[key] | entries for key, entries in first["state"].items()}
-        weights.jump_to(last, weights.state | stages)
+        weights.jump_to(next_step, weights.state | stages)
     weights.refresh_mirror()
-    return last
 
 
 def _drop_residual(entries: dict[str, object]) -> dict[str, object]:

@@ -168,7 +168,8 @@ class Meetings:
         """Notify the peers if the upcoming `step` starts a round that is sent in the background and applied later."""
         if self._pipeline.prefetches and (gate := self._find_gate()):
             self._rounds_by_step.pop(find_send_step(self._pipeline, step), None)
-            if sends_in_background(self._pipeline, step):
+            is_repeated = step in self._rounds_by_step  # after an error
+            if sends_in_background(self._pipeline, step) and not is_repeated:
                 self._rounds_by_step[step] = gate.commit_to_round()
 
     def find_last_step(self, *, includes_due: bool) -> int:

@@ -14,7 +14,7 @@ from ptcollect.adapters.model.ranks import connect_ranks
 from ptcollect.adapters.model.replicas import align_replicas, find_differences
 from ptcollect.engine.call.control import Control
 from ptcollect.engine.distributed.control import gather_counts
-from ptcollect.engine.distributed.engine import send_control
+from ptcollect.engine.distributed.engine import connect_background, send_control
 from ptcollect.foundation.leaves.buffers import (
     drop_buffers_of,
     find_copied,
@@ -42,6 +42,8 @@ class TrackedWeights(Handle):
         is_on_host = arguments.offload or self.pipeline.prefetches
         devices = [torch.device("cpu")] if is_on_host else [param.device for param in self.params.values()]
         connect_ranks(self.pipeline, arguments.group, devices)
+        if self.pipeline.prefetches:
+            connect_background(arguments.group)
         if periods := list(arguments.optimizer_state.values()):  # in a round, a mismatch would look like unequal steps
             send_control(Control(f"attach(optimizer_state=...) with the periods {periods}"), {"group": arguments.group})
         self.deferred: Leaves = {}

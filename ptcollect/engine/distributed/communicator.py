@@ -36,12 +36,16 @@ _MPS = torch.device("mps", 0)
 
 
 class Communicator:
-    """Runs the pipeline calls on one process group or device mesh, in the order in which they were made."""
+    """Runs the pipeline calls on one process group or device mesh, in the order in which they were made.
 
-    def __init__(self, dims: list[Members]) -> None:
+    Delayed rounds have a second communicator, whose connections `lane` names, so that no other call waits for them.
+    They send through host memory, and so do not take part in NCCL's order of launches.
+    """
+
+    def __init__(self, dims: list[Members], lane: str = "") -> None:
         self.queue = CallQueue()
         self._status = CallStatus()
-        self.groups = GroupSet(dims, self._status, self.queue)
+        self.groups = GroupSet(dims, self._status, self.queue, lane)
         self.dims, self.endpoint = self.groups.dims, self.groups.endpoint
         self.stalls, self.watchdog = self.groups.stalls, self.groups.watchdog
         self.has_peers = any(members.size > 1 for members in dims)
@@ -52,6 +56,9 @@ class Communicator:
         self.begun: list[Begun] = []  # calls whose results are needed later
         self._streams = SideStreams()
         self._has_connected = False
+        self._background: Communicator | None = None
+        # Other kinds of groups cannot always be duplicated, and a mesh with several dims sends nothing in advance.
+        self._has_background = not lane and self.has_peers and [type(each) for each in dims] == [Members]
 
     def connect(self, devices: Collection[torch.device]) -> None:
         """Eagerly connect the internal process groups for tensors on `devices`, if this communicator is still unused.
@@ -61,6 +68,17 @@ class Communicator:
         if not (self._status.number or self._has_connected or self.queue.passes):
             self._has_connected = True
             self.queue.run(self._connect_dims([each for each in self.dims.values() if each.size > 1], devices))
+
+    def open_background(self) -> Communicator:
+        """Return the communicator of the delayed rounds. All ranks must make the first call together."""
+        if self._has_background and self._background is None:
+            self._background = Communicator(list(self.dims.values()), "background/")
+            # On the communication thread, this would compete with the loop for the store's connection.
+            self._background.connect([torch.device("cpu")])
+        if self._background is None:
+            return self
+        self._background.stalls.count_steps = self.stalls.count_steps
+        return self._background
 
     def _connect_dims(self, dims: list[Members], devices: Collection[torch.device]) -> Steps:
         self._status.refuse_if_ended()
@@ -106,7 +124,13 @@ class Communicator:
         devices = _find_devices(tree, arrivals)
         backends = {members.backend(device) for members in self.dims.values() for device in devices}
         inline = bool(backends - {"gloo"}) and not background
-        steps = self._perform(pipeline, tree, state, options, caller, arrivals, inline=inline, through_host=background)
+        runner = self.open_background() if background else self
+        steps = runner._perform(
+            pipeline, tree, state, options, caller, arrivals, inline=inline, through_host=background
+        )
+        if runner is not self and self.endpoint.last_failed:  # the program's next call reports that, whichever it is
+            self.endpoint.last_failed = False
+            steps = _run_after_failure(steps, runner.endpoint)
         if _MPS in devices:  # it is not thread-safe
             if background:
                 raise PipelineError(
@@ -115,11 +139,11 @@ class Communicator:
             steps, inline = steps if arrivals is None else _run_after_backward(steps, arrivals), True
         if inline:
             self.watchdog.start()
-        future = StreamFuture(self._streams.select(devices))
+        future = StreamFuture(runner._streams.select(devices))
         if not background:
             self.entered += 1
             future.add_done_callback(self._count_end)
-        self.queue.submit(Job(steps, future, inline, tree, state, arrivals))
+        runner.queue.submit(Job(steps, future, inline, tree, state, arrivals))
         return future
 
     def run_prefetched(
@@ -145,6 +169,9 @@ class Communicator:
             except StopIteration as end:
                 result: Outcome = end.value
                 return result
+            except BaseException:
+                prefetcher.restore_consumed()
+                raise
         raise AssertionError(f"{pipeline!r} communicated outside of its delayed background call (internal error)")
 
     # Waits between calls.
@@ -255,6 +282,8 @@ class Communicator:
         """Wait a few seconds for the calls on the communication thread to finish. Call `end` afterwards."""
         if not self.queue.passes:
             self.queue.worker.stop(_LAST_SECONDS)
+        if self._background is not None:
+            self._background.finish_calls()
 
     def end(self, why: str, closing_since: float | None = None) -> None:
         """Close the private groups, abort the calls in flight, and wait for the worker threads to stop.
@@ -262,6 +291,8 @@ class Communicator:
         The timeout for queued GPU transfers counts from the `monotonic` time `closing_since`, by default from now.
         """
         closing_since = closing_since or monotonic()
+        if self._background is not None:
+            self._background.end(why, closing_since)
         self._status.end_reason = why
         self.watchdog.stopped.set()
         if self.queue.runner is None and not self.queue.passes:
@@ -292,6 +323,12 @@ def _run_after_backward(steps: Steps, arrivals: Arrivals) -> Steps:
     """Hold back the call `steps` until backward can deliver no more gradients."""
     while arrivals.open and not arrivals.broke_off:
         yield
+    return (yield from steps)
+
+
+def _run_after_failure(steps: Steps, endpoint: Endpoint) -> Steps:
+    """Let the consistency check of the call `steps` tell the peers that this rank's previous call has failed."""
+    endpoint.last_failed = True
     return (yield from steps)
 
 

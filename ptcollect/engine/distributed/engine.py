@@ -60,6 +60,11 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
     _communicator_of(group).connect(set(devices))
 
 
+def connect_background(group: Group | None) -> None:
+    """Connect now for the delayed rounds on `group`, instead of at the first one. All its ranks must call this."""
+    _communicator_of(group).open_background()
+
+
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
     """Run `pipeline` on `tree`, and block until it has finished."""
     call_options = read_options(pipeline, options)

@@ -63,7 +63,7 @@ class GroupSet:
     There is one for each dim of the user's group or mesh, and one for each intra-node DDP group (the "twins").
     """
 
-    def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue) -> None:
+    def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue, lane: str = "") -> None:
         self.dims = {members.axis: members for members in dims}
         axes: dict[str | None, Axis] = {axis: Axis(members.rank, members.size) for axis, members in self.dims.items()}
         ranks = {axis: members.global_ranks for axis, members in self.dims.items()}
@@ -83,7 +83,7 @@ class GroupSet:
         self.host_cost = HostCostWarning()
         self.flat_traffic = FlatTrafficWarning()
         self.logged: set[tuple[str, str]] = set()  # see `log_first_run`
-        self._status = status
+        self._status, self._lane = status, lane
         self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
 
     def post(self, request: Request[Any], task: Task, *, counts: bool = True) -> Transfer | FromBackward:
@@ -141,7 +141,7 @@ class GroupSet:
         """Return the private group of `members`, after connecting it if there is none."""
         if members.axis not in self.private:
             # A mesh and its slices are communicators of their own, though they share groups.
-            owner = "+".join(axis or "" for axis in self.dims)
+            owner = self._lane + "+".join(axis or "" for axis in self.dims)
             if self.stalls.can_explain:
                 self.watchdog.start()
             self.stalls.waits += 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 import torch
@@ -39,10 +39,14 @@ class Begun:
     meter: object
     """The meter of the handle that started the call, if any."""
 
-    def matches_call(self, pipeline: Pipeline, tree: Leaves) -> bool:
+    def matches_call(self, pipeline: Pipeline, tree: Leaves, meter: object) -> bool:
         """Return whether this is the call of `pipeline` on `tree`, or on an equal copy of `tree`."""
         if self.tree.keys() != tree.keys() or self.pipeline != pipeline:
             return False
+        # `pipeline` names its step. A handle that repeats the step after an error has other weights by then, but the
+        # peers expect no second call.
+        if meter is not None and meter is self.meter:
+            return True
         return all(_is_same(leaf, tree[path]) for path, leaf in self.tree.items())
 
 
@@ -57,6 +61,7 @@ class Prefetched:
     submit: Submit
     calls: list[Begun]
     meter: object
+    _consumed: list[Begun] = field(default_factory=list)
 
     def begin(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> None:
         """Start `pipeline` on `tree` in the background, unless it has been started already. See `Prefetcher`."""
@@ -71,10 +76,15 @@ class Prefetched:
         self.calls.remove(call)
         with span("wait for {!r}", pipeline):
             outcome = call.outcome.result()
+        self._consumed.append(call)
         return outcome.tree, update_leaf_entries(state, order_stage_states(pipeline.state_names, outcome.state), tree)
 
+    def restore_consumed(self) -> None:
+        """Keep the results that a failed step has consumed for its repetition. The peers may not repeat theirs."""
+        self.calls.extend(self._consumed)
+
     def _find_or_start(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> Begun:
-        found = next((call for call in self.calls if call.matches_call(pipeline, tree)), None)
+        found = next((call for call in self.calls if call.matches_call(pipeline, tree, self.meter)), None)
         if found is None:
             named_state = {"step": step, **key_stage_states(pipeline.state_names, state)} if pipeline.stateful else {}
             found = Begun(pipeline, tree, self.submit(pipeline, tree, named_state), self.meter)
