@@ -101,6 +101,14 @@ def load(saved, *parts):
         part.load_state_dict(copy.deepcopy(state))
 
 
+def raise_second_moment(state, beta1, beta2):
+    """Raise Adam's second moment to the least that any sequence of gradients with this first moment would give."""
+    ages = torch.arange(1000, dtype=torch.float64)
+    grads = (beta1 / beta2) ** ages  # where the Cauchy-Schwarz inequality is tight
+    first, second = (1 - beta1) * (beta1**ages * grads).sum(), (1 - beta2) * (beta2**ages * grads**2).sum()
+    state["exp_avg_sq"].clamp_(min=second * (state["exp_avg"] / first) ** 2)
+
+
 class Reference:
     """A single-process reference implementation of DiLoCo on `n` copies of `model`, with SGD as the outer optimizer.
 
@@ -134,6 +142,8 @@ class Reference:
                 for entry in entries:
                     entry.copy_(mean)
             for optimizer, param in zip(self.optimizers, params, strict=True):
+                if "exp_avg" in self.averaged and "exp_avg_sq" not in self.averaged:
+                    raise_second_moment(optimizer.state[param], *optimizer.defaults["betas"])
                 for key in self.moved:
                     optimizer.state[param][key] += anchor - param
                 param.copy_(anchor)

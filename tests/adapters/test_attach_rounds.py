@@ -209,3 +209,34 @@ def test_after_ddp_join_a_forward_pass_sends_no_more_than_under_no_sync(rank, n)
             model(torch.ones(2))
         counts.append(count_collectives(frozenset(range(n))) - before)
     assert counts[1] == counts[0]
+
+
+@on_ranks(2, call=("forward", "compiled", "compiled caller", "subclass"))
+def test_every_way_to_call_ddp_keeps_the_buffers_local_between_rounds(rank, n, call):
+    class Subclass(torch.nn.parallel.DistributedDataParallel):
+        def forward(self, x):
+            assert not self.require_backward_grad_sync
+            return super().forward(x)
+
+    kind = Subclass if call == "subclass" else torch.nn.parallel.DistributedDataParallel
+    ddp, graphs = kind(torch.nn.BatchNorm1d(1, momentum=0.5)), []
+    optimizer = torch.optim.SGD(ddp.parameters())
+    handle = pc.attach(build_diloco(4), ddp, optimizer)
+
+    def record_graph(graph, inputs):
+        graphs.append(graph)
+        return graph
+
+    forward = ddp.forward if call == "forward" else ddp
+    if call.startswith("compiled"):
+        ddp.module.register_forward_pre_hook(lambda module, inputs: inputs[0] * 1)  # torch's own layers are skipped
+        warnings.filterwarnings("ignore", "The .grad attribute of a Tensor that is not a leaf")  # the compiler reads it
+        forward = torch.compile(ddp if call == "compiled" else lambda x: ddp.forward(x) * 2, backend=record_graph)
+    for _ in range(3):
+        forward(torch.tensor([[-1.0], [1.0]]) + 8 * rank).sum().backward()
+        optimizer.step()
+    assert ddp.module.running_mean.item() == 7 * rank
+    assert bool(graphs) == call.startswith("compiled")
+    assert ddp.require_backward_grad_sync
+    handle.finish()
+    handle.remove()

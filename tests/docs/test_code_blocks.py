@@ -69,7 +69,7 @@ RUN_ELSEWHERE = {
     "README.md": ("docs/test_front_pages.py", 5),
     "quickstart.md": ("docs/test_quickstart.py", 1),
     "elastic.md": ("elastic/test_guide.py", 4),
-    "jobs.md": ("docs/test_jobs.py", 9),  # the first five in integrations/
+    "jobs.md": ("docs/test_jobs.py", 12),  # the first eight in integrations/
     "planning.md": ("examples/test_compare_steps.py", 1),
     "gpu.md": ("cuda/test_graph_guide.py", 1),
     "meshes.md": ("lora/test_lora.py", 2),  # the second in examples/test_sharded_optimizer.py

@@ -4,8 +4,11 @@ The cases include saving on the main process only, nodes without a shared disk, 
 """
 
 import gc
+from contextlib import nullcontext
+from unittest import mock
 
 import accelerate
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -22,6 +25,7 @@ from tests.integrations.cases import (
     record_warnings,
     use_own_disk,
 )
+from tests.support.pages import DOCS, read_blocks
 
 
 def check_ddp_is_switched_off_after_gc_freeze(folder):
@@ -87,3 +91,55 @@ def check_a_registered_ema_resumes_and_ends_averaged(folder, registered):
     resumed.handle.finish()
     assert is_replicated(flatten(resumed.ema))
     torch.testing.assert_close(flatten(resumed.ema), average(flatten(run.ema)).float())
+
+
+WRONG_ENDINGS = ("save", "checkpoint and save", "EMA and save")
+RIGHT_ENDINGS = ("finish and save", "save at a round", "save and save_model", "checkpoint", "own checkpoint", "EMA")
+
+
+@cases(ending=WRONG_ENDINGS + RIGHT_ENDINGS)
+def check_end_training_raises_only_after_a_save_of_one_ranks_model(folder, ending):
+    run = Run("diloco")
+    accelerator, actions = run.accelerator, ending.split(" and ")
+    accelerator.register_save_state_pre_hook(lambda *_: run.net.state_dict())  # as the scripts of diffusers do
+    for step in range(6 if ending == "save at a round" else 5):
+        run.train(step, step + 1)
+        if "EMA" in actions:
+            run.net.state_dict()
+    for action in actions:
+        if action == "checkpoint":
+            accelerator.save_state(str(folder))
+        elif action == "own checkpoint":
+            run.net.state_dict()
+            run.handle.state_dict()
+        elif action == "finish":
+            run.handle.finish()
+        elif action == "save_model":
+            accelerator.save_model(run.model, str(folder))
+        elif action != "EMA" and accelerator.is_main_process:
+            accelerator.unwrap_model(run.model).state_dict()
+    expectation = nullcontext()
+    if ending in WRONG_ENDINGS and rank() == 0:
+        expectation = pytest.raises(pc.PipelineError, match=r"holds one rank's model. Call handle.finish\(\) on all")
+    with mock.patch.object(type(accelerator.state), "destroy_process_group") as destroy, expectation:
+        accelerator.end_training()
+    destroy.assert_called_once()
+    assert is_replicated(flatten(run.net))
+
+
+def check_the_recipe_without_save_state_resumes_and_saves_the_mean(folder):
+    save, load, end = (block.text for block in read_blocks(DOCS / "jobs.md", "py")[3:6])
+    folder.mkdir(exist_ok=True)
+    whole, resumed = Run("diloco"), Run("diloco")
+    names = {"torch": torch, "path": folder / "run.pt"}
+    whole.train(0, 4)
+    exec(save, vars(whole) | names)
+    expected = whole.train(4, 8)
+    dist.barrier()
+    exec(load, vars(resumed) | names)
+    assert torch.equal(resumed.train(4, 8), expected)
+    dist.barrier()
+    with mock.patch.object(type(resumed.accelerator.state), "destroy_process_group"):
+        exec(end, vars(resumed) | names)
+    dist.barrier()
+    torch.testing.assert_close(flatten(list(torch.load(folder / "run.pt").values())), average(expected).float())

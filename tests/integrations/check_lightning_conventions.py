@@ -81,8 +81,15 @@ def check_the_recipe_for_fabric_resumes_bitwise(folder, pipeline, layout):
     whole, resumed = start(), start()
     train(whole, range(4))
     exec(save, whole)
+    expected = train(whole, range(4, 8))
     exec(load, resumed)
-    assert torch.equal(train(resumed, range(4, 8)), train(whole, range(4, 8)))
+    assert torch.equal(train(resumed, range(4, 8)), expected)
+
+    resumed = start()
+    state = {"sync": resumed["handle"], "model": resumed["model"], "optimizer": resumed["optimizer"]}
+    fabric.load(folder / "run", state)
+    assert state["sync"] is resumed["handle"]
+    assert torch.equal(train(resumed, range(4, 8)), expected), "with the handle itself, and before the model"
 
 
 @cases(mistake=("unfrozen late", "metric of one rank"))

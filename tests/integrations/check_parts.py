@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -64,8 +65,44 @@ def check_a_resume_continues_from_a_checkpoints_edited_model(folder):
 
     train(make_trainer(folder, "diloco", trainer_class=SavesAnotherBias))
     trainer = make_trainer(folder, "diloco")
-    assert is_replicated(train(trainer, folder / "checkpoint-4"))
+    with record_logs() as lines:
+        assert is_replicated(train(trainer, folder / "checkpoint-4"))
     assert (trainer.model.layers[2].bias - 100).abs().max() < 10
+    (line,) = lines
+    assert "in 1 of its tensors, such as 'layers.2.bias': training continues from the checkpoint's model" in line
+
+
+def check_trained_layers_that_the_checkpoints_model_omits_come_from_the_state(folder):
+    class SavesOneLayer(transformers.Trainer):
+        def _save(self, output_dir=None, state_dict=None):
+            super()._save(output_dir, self.model.layers[0].state_dict(prefix="layers.0."))
+
+    train(make_trainer(folder, "diloco", trainer_class=SavesOneLayer))
+    trainer = make_trainer(folder, "diloco")
+    trainer.model._keys_to_ignore_on_save = None  # which the Trainer reads if a checkpoint lacks keys
+    with record_logs() as lines:
+        assert torch.equal(train(trainer, folder / "checkpoint-4"), train_uninterrupted("diloco"))
+    assert lines == []
+
+
+@cases(model=("partial", "initial"))
+def check_accelerate_takes_only_the_tensors_of_the_checkpoints_model_for_edits(folder, model):
+    def change_weights(models, weights, path):
+        del weights[0]["layers.2.weight"]
+        if model == "initial":  # a load that changes nothing in the new process
+            weights[0]["layers.2.weight"] = Net().layers[2].weight.detach()
+
+    run = Run("diloco")
+    run.accelerator.register_save_state_pre_hook(change_weights)
+    trained = run.train(0, 4)
+    run.accelerator.save_state(str(folder))
+    dist.barrier()
+    resumed = Run("diloco")
+    resumed.accelerator.load_state(str(folder), strict=False)
+    if model == "partial":
+        assert torch.equal(flatten(resumed.net), trained)
+    else:
+        assert torch.equal(resumed.net.layers[2].weight, Net().layers[2].weight)
 
 
 def check_a_buffer_that_the_checkpoints_model_omits_comes_from_the_state(folder):
@@ -87,19 +124,21 @@ def check_a_buffer_that_the_checkpoints_model_omits_comes_from_the_state(folder)
     assert count_batches() == count_batches(folder / "False" / "checkpoint-4") > 0
 
 
-@cases(edit=("omit", "shift"))
+@cases(edit=("omit", "shift", "complete"))
 def check_lightning_takes_only_the_weights_of_the_checkpoints_model_for_edits(folder, edit):
     def change_bias(checkpoint):
         bias = checkpoint["state_dict"].pop("net.layers.2.bias")
         if edit == "shift":
             checkpoint["state_dict"]["net.layers.2.bias"] = bias + 100
+        if edit == "complete":  # as a module does that saves only a part of itself
+            checkpoint["state_dict"]["net.layers.2.bias"] = sys._getframe(1).f_locals["self"].net.layers[2].bias.data
 
     saver = ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1)
     expected = fit_weights(lightning.SyncCallback(DILOCO), saver, max_epochs=3)
     with mock.patch.object(pl.LightningModule, "strict_loading", False):
         options = {"checkpoint": folder / "step=6.ckpt", "edit": change_bias, "max_epochs": 3}
         resumed = fit_weights(lightning.SyncCallback(DILOCO), **options)
-    if edit == "omit":
+    if edit != "shift":
         assert torch.equal(resumed, fit_weights(lightning.SyncCallback(DILOCO), **options | {"edit": None}))
     else:
         assert (resumed - expected).abs().max() > 90

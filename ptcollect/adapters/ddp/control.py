@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -76,8 +76,8 @@ def disable_all_reduces(
         undo.callback(pause_python_reducer(ddp))
         if is_replicate_ddp(ddp):
             undo.push(wrap_replicate_forward(ddp, _call_without_flags))
-        else:  # forward hooks would miss ddp.forward(x)
-            undo.callback(wrap_method(ddp, "forward", partial(_forward_without_flags, ref(ddp))))
+        else:
+            _pause_in_forward(ddp, undo)
         if hasattr(ddp, "finalize_backward"):  # it raises if nothing was reduced
             undo.callback(wrap_method(ddp, "finalize_backward", lambda _: None))
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
@@ -123,9 +123,19 @@ _FLAGS = ("require_backward_grad_sync", "static_graph")
 _disabled: WeakKeyDictionary[torch.nn.Module, _Pause] = WeakKeyDictionary()
 
 
+def _pause_in_forward(ddp: DistributedDataParallel, undo: ExitStack) -> None:
+    """Clear DDP's flags during a forward pass. torch.compile rejects a module whose ``forward`` is wrapped."""
+    # A subclass may read the flags itself, and so does Lightning, whose training step runs within that pass.
+    undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
+    undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
+    # The hooks miss ``ddp.forward(x)``, which reads the flags in these two methods.
+    undo.callback(wrap_method(ddp, "_pre_forward", _call_without_flags))
+    undo.callback(wrap_method(ddp, "_post_forward", _end_forward))
+
+
 @eager
 def _clear_flags(ddp: Any, *_: object) -> None:
-    if ddp in _disabled:  # stored pickles of a model have this function and the next as forward hooks
+    if ddp in _disabled:  # a copy has these hooks too
         _disabled[ddp].flags = {name: getattr(ddp, name) for name in _FLAGS}
         vars(ddp).update(dict.fromkeys(_FLAGS, False))
 
@@ -134,29 +144,25 @@ def _clear_flags(ddp: Any, *_: object) -> None:
 def _restore_flags(ddp: Any, inputs: object, output: object) -> None:
     if ddp in _disabled:
         vars(ddp).update(_disabled[ddp].flags)
-        if _disabled[ddp].in_join and output is not None:
-            _refuse_uneven_inputs(ddp, has_joined=False)
-
-
-def _forward_without_flags(find_ddp: Callable[[], Any], forward: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Run DDP's `forward` as under ``no_sync()``. With `eager`, ``torch.compile(ddp)`` would compile nothing."""
-    ddp = find_ddp()  # another library may have replaced the method with a plain function
-    _clear_flags(ddp)
-    output = None
-    try:
-        output = forward(*args, **kwargs)
-    finally:
-        _restore_flags(ddp, args, output)
-    return output
 
 
 @eager
 def _call_without_flags(method: Any, /, *args: Any, **kwargs: Any) -> Any:
-    _clear_flags(method.__self__)
+    ddp = method.__self__
+    flags = {name: getattr(ddp, name) for name in _FLAGS}
+    vars(ddp).update(dict.fromkeys(_FLAGS, False))
     try:
         return method(*args, **kwargs)
     finally:
-        _restore_flags(method.__self__, args, None)
+        vars(ddp).update(flags)
+
+
+@eager
+def _end_forward(post_forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    output = _call_without_flags(post_forward, *args, **kwargs)
+    if _disabled[post_forward.__self__].in_join:
+        _refuse_uneven_inputs(post_forward.__self__, has_joined=False)
+    return output
 
 
 def _make_join_hook(

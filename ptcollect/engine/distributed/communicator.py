@@ -69,16 +69,19 @@ class Communicator:
             self._has_connected = True
             self.queue.run(self._connect_dims([each for each in self.dims.values() if each.size > 1], devices))
 
-    def open_background(self) -> Communicator:
-        """Return the communicator of the delayed rounds. All ranks must make the first call together."""
+    def _open_background(self) -> Communicator:
+        """Return the communicator of the delayed rounds."""
         if self._has_background and self._background is None:
             self._background = Communicator(list(self.dims.values()), "background/")
-            # On the communication thread, this would compete with the loop for the store's connection.
-            self._background.connect([torch.device("cpu")])
         if self._background is None:
             return self
         self._background.stalls.count_steps = self.stalls.count_steps
         return self._background
+
+    def connect_background(self) -> None:
+        """Call `connect` for the delayed rounds, if they have their own communicator."""
+        if self._has_background:
+            self._open_background().connect([torch.device("cpu")])
 
     def _connect_dims(self, dims: list[Members], devices: Collection[torch.device]) -> Steps:
         self._status.refuse_if_ended()
@@ -124,7 +127,7 @@ class Communicator:
         devices = _find_devices(tree, arrivals)
         backends = {members.backend(device) for members in self.dims.values() for device in devices}
         inline = bool(backends - {"gloo"}) and not background
-        runner = self.open_background() if background else self
+        runner = self._open_background() if background else self
         steps = runner._perform(
             pipeline, tree, state, options, caller, arrivals, inline=inline, through_host=background
         )

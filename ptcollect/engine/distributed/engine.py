@@ -62,7 +62,7 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
 
 def connect_background(group: Group | None) -> None:
     """Connect now for the delayed rounds on `group`, instead of at the first one. All its ranks must call this."""
-    _communicator_of(group).open_background()
+    _communicator_of(group).connect_background()
 
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from tests.foundation.state.fixtures import list_formats, write_edits, write_runs
+from tests.foundation.state.fixtures import list_formats, write_edits, write_first_writes, write_runs
 from tests.support.ranks import on_ranks
 
 
@@ -64,3 +64,24 @@ def test_format_6_shows_no_edit_in_the_samples_of_a_schedule_free_evaluation(ran
     write_edits.train(model, optimizer, 2)
     momentum = handle.state["diloco"]["outer"]["momentum"]
     assert [bool(momentum[f"{index}.weight"].any()) for index in range(3)] == [False, True, True]
+
+
+@on_ranks(2, version=list_formats(6), loop=write_first_writes.LOOPS)
+def test_a_loop_that_writes_before_its_first_step_goes_on_as_its_release_did(rank, n, version, loop):
+    run = torch.load(write_first_writes.locate(version), weights_only=True)[loop]
+    model, optimizer, handle = write_first_writes.start(loop)
+    handle.load_state_dict(run["sync"])
+    weights = write_first_writes.train_to_end(loop, model, optimizer, handle)
+    torch.testing.assert_close(weights, run["end"], rtol=0, atol=1e-5)
+
+
+@on_ranks(2, version=list_formats(6))
+def test_a_layer_that_is_reset_directly_after_a_resume_is_an_edit_in_every_format(rank, n, version):
+    run = torch.load(write_first_writes.locate(version), weights_only=True)["clamp first"]
+    model, optimizer, handle = write_first_writes.start("clamp first")
+    handle.load_state_dict(run["sync"])
+    model[2].weight.data.neg_()
+    write_first_writes.train("clamp first", model, optimizer, range(2))
+    momentum = handle.state["diloco"]["outer"]["momentum"]
+    assert [name for name, value in momentum.items() if not value.any()] == ["2.weight"]
+    handle.remove()
