@@ -3,6 +3,7 @@
 import copy
 import gc
 import os
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -63,7 +64,7 @@ def folder(tmp_path):
 
 def save_in_another_process(state, folder):
     streams = {number: os.dup(number) for number in (1, 2)}
-    with open(os.devnull, "w") as null, mock.patch.dict(os.environ, MASTER_ADDR="127.0.0.1"):
+    with Path(os.devnull).open("w") as null, mock.patch.dict(os.environ, MASTER_ADDR="127.0.0.1"):
         for number in streams:  # that process logs every request
             os.dup2(null.fileno(), number)
         try:
