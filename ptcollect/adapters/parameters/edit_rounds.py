@@ -10,7 +10,7 @@ of its own edits. That keeps them out of the sum of the ranks' pseudo-gradients,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 
@@ -45,9 +45,21 @@ def has_global_weights(pipeline: Pipeline) -> bool:
 
 
 class EditVotes:
-    """Tells the ranks of `group` at each round whether any of them has `edits`. `caller` names the call in errors."""
+    """Tells the ranks of `group` at each round whether any of them has `edits`.
 
-    def __init__(self, caller: str, pipeline: Pipeline, edits: Edits, group: Group | None, check: str) -> None:
+    `caller` names the call in errors. `release` discards the fragments in flight, so that they are sent again.
+    """
+
+    def __init__(
+        self,
+        caller: str,
+        pipeline: Pipeline,
+        edits: Edits,
+        group: Group | None,
+        check: str,
+        release: Callable[[], None],
+    ) -> None:
+        self._release = release
         self._caller, self._pipeline, self._edits, self._group = caller, pipeline, edits, group
         self._check = check
         self._is_needed = has_global_weights(pipeline)
@@ -57,7 +69,6 @@ class EditVotes:
         self._replies: dict[int, Future[Reply]] = {}
         """The votes of the delayed rounds in flight, by the step that has sent them."""
         self._first_step = 0
-        self._waived_step: int | None = None
         self._restarts = range(0)
         """The latest consecutive periods in which most of the weights were restarted."""
 
@@ -88,7 +99,6 @@ class EditVotes:
     def restart(self, step: int = 0) -> None:
         """Drop the votes in flight. Those of the steps before `step` are sent when their rounds arrive."""
         self._replies, self._first_step = {}, step
-        self._waived_step = None
 
     def announce(self, step: int) -> None:
         """Start the vote in the background if `step` sends a delayed round."""
@@ -108,29 +118,31 @@ class EditVotes:
 
     def has_announced_edits(self, step: int) -> bool:
         """Return whether a rank has announced edits for the delayed round that arrives at `step`."""
-        reply = self._replies.get(find_send_step(self._pipeline, step))
-        return reply is not None and bool(reply.result().result)
+        sent_at = find_send_step(self._pipeline, step)
+        return sent_at in self._replies and self._read_reply(sent_at)
+
+    def _read_reply(self, sent_at: int) -> bool:
+        """Wait for the vote of the step `sent_at`. A failed one raises once, and is repeated with its round."""
+        reply = self._replies[sent_at]
+        if reply.exception() is not None:
+            del self._replies[sent_at]
+            self._release()  # the fragment may have arrived on only some ranks
+        return bool(reply.result().result)
 
     def find_last_covered(self, step: int) -> int:
         """Return the last step whose edits the round at `step` handles."""
         return find_send_step(self._pipeline, step) if self._pipeline.prefetches else step
 
-    def has_own_edits(self, step: int) -> bool:
-        """Return whether this rank has edits for the round at `step`. This waits for the device."""
-        return self._is_needed and bool(self._edits.has_edits(self.find_last_covered(step)))
-
-    def waive(self, step: int) -> None:
-        """Record that the round at `step` needs no vote, because all ranks know that none has edits."""
-        self._waived_step = step
-
     def vote(self, step: int) -> bool:
         """Return whether the round at `step` has edits to handle. All ranks must call this."""
-        if not self._is_needed or step == self._waived_step:
+        if not self._is_needed:
             return False
         covered = self.find_last_covered(step)
         if covered in self._replies:
-            return bool(self._replies.pop(covered).result().result)
-        has_edits = self.has_own_edits(step)
+            has_edits = self._read_reply(covered)
+            del self._replies[covered]
+            return has_edits
+        has_edits = bool(self._edits.has_edits(covered))
         return has_edits if self.is_local else bool(find_flags(self._caller, {"edits": has_edits}, self._group))
 
     @contextmanager
