@@ -146,7 +146,7 @@ def predict_memory(load: Load, state_bytes: int, node_size: int, *, can_reuse: b
 # Counts the GPU, network and host load of one pipeline call by running one rank on meta tensors.
 
 
-_LEAF_HOST_SECONDS = 45e-6
+_LEAF_HOST_SECONDS = 30e-6
 """With its share of the adapter's hooks and of a call's fixed work; fitted to ``python -m benchmarks host_time``."""
 
 
