@@ -3,6 +3,7 @@
 import copy
 import gc
 import weakref
+from collections import OrderedDict
 from datetime import timedelta
 from unittest import mock
 
@@ -12,6 +13,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed._composable import replicate
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -76,12 +79,70 @@ def test_hook_without_a_module_makes_one_call_in_a_pass(rank, n, unused):
     def measure_last_step(has_module):
         model = DistributedDataParallel(build_model(), find_unused_parameters=unused, **SMALL)
         model.register_comm_hook(None, pc.as_ddp_hook("sqrt8", model if has_module else None))
-        compare_with_update(model, build_model(), pc.parse("sqrt8"))
+        for step in range(3):
+            compute_loss(model, step, rank).backward()
         with pc.traffic() as sent:
             compute_loss(model, 3, rank).backward()
         return sent.agreement_bytes, sent.rounds
 
     assert measure_last_step(has_module=False) == measure_last_step(has_module=True)
+
+
+class Tagged(nn.Parameter):
+    pass
+
+
+def wrap_unusual_model(kind, rank):
+    """Return the DDP modules that take turns in a program which plain DDP trains."""
+    model = build_model()
+    if kind == "names differ":
+        model = nn.Sequential(OrderedDict((f"rank{rank}_{index}", layer) for index, layer in enumerate(model)))
+    if kind == "tensor parallel":
+        mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
+        parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
+        return [DistributedDataParallel(model, device_mesh=mesh["dp"], **SMALL)]
+    if kind == "shared layers":
+        other = nn.Sequential(build_model()[0], *model[1:])
+        return [DistributedDataParallel(each, **SMALL) for each in (model, other)][::-1]
+    if kind == "frozen subclass":
+        model[0].weight = Tagged(model[0].weight.data)
+    options = {"bucket_cap_mb": 0} if kind == "no cap" else SMALL
+    ddp = DistributedDataParallel(model, find_unused_parameters=kind in ("frozen subclass", "dropped layer"), **options)
+    if kind == "frozen subclass":
+        model[0].requires_grad_(False)
+    if kind == "dropped layer":
+        model[2] = nn.Identity()
+    return [ddp]
+
+
+@on_ranks(2, kind=("names differ", "tensor parallel", "shared layers", "frozen subclass", "dropped layer", "no cap"))
+def test_hook_without_a_module_averages_whatever_plain_ddp_averages(rank, n, kind):
+    def collect_gradients(hook):
+        ddps, gradients = wrap_unusual_model(kind, rank), []
+        for ddp in ddps if hook else ():
+            ddp.register_comm_hook(None, hook)
+        params = [param for ddp in ddps for param in ddp.parameters()]
+        for step in range(6):
+            for param in params:
+                param.grad = None
+            compute_loss(ddps[step % len(ddps)], step, rank).backward()
+            gradients += [param.grad for param in params]
+        return gradients
+
+    torch.testing.assert_close(collect_gradients(pc.as_ddp_hook(pc.ring_reduce())), collect_gradients(None))
+
+
+@on_ranks(2)
+def test_hook_without_a_module_averages_a_written_gradient_in_a_bucket_view(rank, n):
+    model = build_model()
+    model[0].spare = nn.Parameter(torch.zeros(3))
+    ddp = DistributedDataParallel(model, find_unused_parameters=True, gradient_as_bucket_view=True, **SMALL)
+    ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN))
+    model[0].spare.grad = torch.zeros(3)
+    for step in range(3):
+        model[0].spare.grad.fill_(rank + 1.0)
+        compute_loss(ddp, step, rank).backward()
+        assert model[0].spare.grad.tolist() == [1.5] * 3
 
 
 @on_ranks(2)
