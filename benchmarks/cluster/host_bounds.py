@@ -112,16 +112,16 @@ def _count_calls(journal: list[Entry]) -> int:
 
 
 LIMITS = (
-    HostLimit(make_case("llama1b", "attach", 8, 8), 70_750, 192, 1.04, 0.85),
-    HostLimit(make_case("llama1b", "hook", 8, 8), 69_000, 92, 1.09, 0.88),
-    HostLimit(make_case("llama1b", "ring", 8, 8), 137_000, 368, 1.62, 0.88),
-    HostLimit(make_case("llama1b", "loop", 8, 8), 48_500, 92, 1.13, 1.08),
-    HostLimit(make_case("gpt2", "hook", 1, 2), 11_000, 12, 1.25, 1.02),
-    HostLimit(make_case("gpt2", "attach", 8, 8), 15_000, 28, 1.42, 0.97),
-    HostLimit(make_case("gpt2", "hook", 8, 8), 21_500, 24, 1.65, 1.00),
-    HostLimit(make_case("resnet50", "hook", 1, 8), 6_600, 4, 1.28, 1.28),
-    HostLimit(make_case("lora", "attach", 1, 8), 6_000, 4, 1.10, 1.10),
-    HostLimit(make_case("lora", "hook", 1, 8), 7_300, 4, 1.11, 1.11),
+    HostLimit(make_case("llama1b", "attach", 8, 8), 48_500, 192, 1.04, 0.85),
+    HostLimit(make_case("llama1b", "hook", 8, 8), 52_500, 92, 1.09, 0.88),
+    HostLimit(make_case("llama1b", "ring", 8, 8), 99_000, 368, 1.24, 0.88),
+    HostLimit(make_case("llama1b", "loop", 8, 8), 41_250, 92, 1.09, 1.08),
+    HostLimit(make_case("gpt2", "hook", 1, 2), 8_450, 12, 1.15, 1.02),
+    HostLimit(make_case("gpt2", "attach", 8, 8), 10_400, 28, 1.26, 0.97),
+    HostLimit(make_case("gpt2", "hook", 8, 8), 17_100, 24, 1.49, 1.00),
+    HostLimit(make_case("resnet50", "hook", 1, 8), 5_250, 4, 1.24, 1.24),
+    HostLimit(make_case("lora", "attach", 1, 8), 4_450, 4, 1.09, 1.09),
+    HostLimit(make_case("lora", "hook", 1, 8), 5_700, 4, 1.11, 1.11),
 )
 SLOW_LINK_LIMITS = (
     (make_case("llama1b", "hook", 2, 4), "4090/25", 0.86),
