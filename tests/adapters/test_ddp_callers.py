@@ -77,7 +77,7 @@ def test_hook_without_a_module_matches_pipeline_update(rank, n, kind, clips):
 @on_ranks(2, unused=(False, True))
 def test_hook_without_a_module_makes_one_call_in_a_pass(rank, n, unused):
     def measure_last_step(has_module):
-        model = DistributedDataParallel(build_model(), find_unused_parameters=unused, **SMALL)
+        model = DistributedDataParallel(build_model(), find_unused_parameters=unused and not has_module, **SMALL)
         model.register_comm_hook(None, pc.as_ddp_hook("sqrt8", model if has_module else None))
         for step in range(3):
             compute_loss(model, step, rank).backward()
@@ -106,23 +106,33 @@ def wrap_unusual_model(kind, rank):
         return [DistributedDataParallel(each, **SMALL) for each in (model, other)][::-1]
     if kind == "frozen subclass":
         model[0].weight = Tagged(model[0].weight.data)
+    if kind == "ignored":  # DDP delivers this one nevertheless
+        model.register_parameter("scale", nn.Parameter(torch.ones(5)))
+        model.register_forward_hook(lambda module, _, output: output * module.scale)
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["scale"])
+    model[0].requires_grad_(kind != "unfrozen on one rank")
     options = {"bucket_cap_mb": 0} if kind == "no cap" else SMALL
     ddp = DistributedDataParallel(model, find_unused_parameters=kind in ("frozen subclass", "dropped layer"), **options)
     if kind == "frozen subclass":
         model[0].requires_grad_(False)
+    if kind == "unfrozen on one rank":
+        model[0].requires_grad_(rank == 0)
     if kind == "dropped layer":
         model[2] = nn.Identity()
     return [ddp]
 
 
-@on_ranks(2, kind=("names differ", "tensor parallel", "shared layers", "frozen subclass", "dropped layer", "no cap"))
+UNUSUAL_PARAMETERS = "names differ", "frozen subclass", "dropped layer", "ignored", "unfrozen on one rank"
+
+
+@on_ranks(2, kind=(*UNUSUAL_PARAMETERS, "tensor parallel", "shared layers", "no cap"))
 def test_hook_without_a_module_averages_whatever_plain_ddp_averages(rank, n, kind):
     def collect_gradients(hook):
         ddps, gradients = wrap_unusual_model(kind, rank), []
         for ddp in ddps if hook else ():
             ddp.register_comm_hook(None, hook)
         params = [param for ddp in ddps for param in ddp.parameters()]
-        for step in range(6):
+        for step in range(8):
             for param in params:
                 param.grad = None
             compute_loss(ddps[step % len(ddps)], step, rank).backward()
