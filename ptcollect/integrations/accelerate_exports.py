@@ -30,6 +30,7 @@ class ExportWatch:
         for number, module in enumerate(handle._arguments.model.modules()):
             if any(param.requires_grad for param in module.parameters(recurse=False)):
                 handle.on_remove(wrap_method(module, "_save_to_state_dict", partial(self._count_export, number)))
+                handle.on_remove(wrap_method(module, "_load_from_state_dict", partial(self._discount_load, number)))
         handle.on_remove(wrap_method(handle, "state_dict", self._count_checkpoint))
 
     @property
@@ -55,6 +56,13 @@ class ExportWatch:
         elif not self._is_paused:
             self._counts[number] += 1
         save(*args, **kwargs)
+
+    def _discount_load(self, number: int, load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Take back one count, because a loader such as safetensors' takes a state dict to compare the keys."""
+        self._follow_steps()
+        if not self._is_paused:
+            self._counts -= Counter([number])
+        load(*args, **kwargs)
 
     def _count_checkpoint(self, state_dict: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.pause():

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.parameters.optimizer_state import list_setting_keys
+from ptcollect.adapters.optimizer_settings import list_setting_keys
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves

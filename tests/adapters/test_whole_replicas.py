@@ -235,13 +235,17 @@ def resume_in_memory():
     return model, optimizer, handle, first_weights
 
 
-@on_ranks(2, change=("reset", "other moments", "other weights", "rate"))
+@on_ranks(2, change=("reset", "other moments", "other weights", "reordered rows", "rate"))
 def test_a_deliberate_load_directly_after_a_resume_applies(rank, n, change):
-    model, optimizer, handle, _ = resume_in_memory()
+    model, optimizer, handle, first_weights = resume_in_memory()
     other_model, other_optimizer = build()
     if change == "other weights":
         model.load_state_dict(other_model.state_dict())
         assert torch.equal(flatten(model), flatten(other_model))
+    elif change == "reordered rows":
+        reordered = {name: tensor.flip(0) if tensor.dim() else tensor for name, tensor in first_weights.items()}
+        model.load_state_dict(reordered)
+        assert torch.equal(flatten(model), flatten(reordered.values()))
     elif change == "rate":
         moments, state = flatten_moments(optimizer), at_rank_0(optimizer.state_dict)
         state["param_groups"][0]["lr"] = 0.5
@@ -263,6 +267,16 @@ def test_after_the_first_step_a_load_of_the_checkpoints_model_applies(rank, n):
     train(model, optimizer, [SAVED_AT])
     model.load_state_dict(first_weights)
     assert torch.equal(flatten(model), flatten(first_weights.values()))
+    end(handle)
+
+
+@on_ranks(2)
+def test_a_broadcast_directly_after_a_resume_applies(rank, n):
+    model, optimizer, handle, first_weights = resume_in_memory()
+    pc.sync_params(pc.broadcast(), model)
+    assert torch.equal(flatten(model.state_dict().values()), flatten(first_weights.values()))
+    train(model, optimizer, range(SAVED_AT, 8))
+    assert_equal_on_ranks(model)
     end(handle)
 
 

@@ -23,7 +23,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import exists
-from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.torch_internals.methods import wrap_method, wrap_traced_method
 from ptcollect.foundation.torch_internals.models import (
     ddp_bucketed_parameters,
     ddp_hooks,
@@ -129,8 +129,8 @@ def _pause_in_forward(ddp: DistributedDataParallel, undo: ExitStack) -> None:
     undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
     undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
     # The hooks miss ``ddp.forward(x)``, which reads the flags in these two methods.
-    undo.callback(wrap_method(ddp, "_pre_forward", _call_without_flags))
-    undo.callback(wrap_method(ddp, "_post_forward", _end_forward))
+    undo.callback(wrap_traced_method(ddp, "_pre_forward", _call_without_flags))
+    undo.callback(wrap_traced_method(ddp, "_post_forward", _end_forward))
 
 
 @eager

@@ -9,20 +9,22 @@ A load need not communicate, so the checksums go through the store. Each rank de
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from ptcollect.adapters.optimizer_settings import list_setting_keys
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.parameters.checkpoint import load_optimizer
-from ptcollect.adapters.parameters.optimizer_state import iterate_state, list_setting_keys
+from ptcollect.adapters.parameters.optimizer_state import iterate_state
 from ptcollect.engine.distributed.board import Board
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.checksums import compute_checksum, has_checksum
+from ptcollect.foundation.leaves.checksums import compute_ordered_checksum, has_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.modules import list_own_tensors
 from ptcollect.foundation.leaves.tree import Leaves
@@ -35,6 +37,9 @@ Checksums: TypeAlias = dict[str, int]
 # Only folders of torch.distributed.checkpoint from before 0.16 hold tensors of other ranks than the first, and all
 # ranks read those together.
 _SECONDS_FOR_OTHERS = 5.0
+
+restored_replicas: WeakSet[RestoredReplica] = WeakSet()
+"""Those that still watch their loads."""
 
 
 class SavedChecksums:
@@ -114,10 +119,18 @@ class RestoredReplica:
             if any(id(tensor) in self._names for tensor in list_own_tensors(module).values()):
                 self._undo.callback(wrap_method(module, "_load_from_state_dict", partial(self._load_module, module)))
                 self._undo.callback(wrap_method(module, "_save_to_state_dict", self._note_exposure))
+        restored_replicas.add(self)
+
+    def release(self, tensors: Iterable[Tensor]) -> None:
+        """Stop if `tensors`, which the loop is about to write on purpose, include one of the model's."""
+        if not self._names.keys().isdisjoint(map(id, tensors)):
+            self.stop()
 
     def stop(self) -> None:
         """Let later loads write whatever they hold."""
         self._undo.close()
+        self._was_exposed = False
+        restored_replicas.discard(self)
 
     def _load_module(
         self, module: nn.Module, load: Callable[..., None], state_dict: Any, prefix: str, *args: Any, **kwargs: Any
@@ -126,7 +139,7 @@ class RestoredReplica:
             name, value = self._names.get(id(tensor)), state_dict.get(prefix + key)
             if name is None or not has_checksum(value) or local(value).shape != local(tensor).shape:
                 continue
-            if self._saved.contain(name, int(compute_checksum(value))):
+            if self._saved.contain(name, compute_ordered_checksum(value)):
                 # torch.distributed.checkpoint has already written into the tensor. The dict is torch's own copy.
                 local(tensor).detach().copy_(self._restored[name])
                 state_dict[prefix + key] = tensor
@@ -184,4 +197,4 @@ def _name_moments(optimizer: Any, index: int) -> Leaves:
 
 
 def _compute_checksums(tensors: Mapping[str, Tensor]) -> Checksums:
-    return {name: int(compute_checksum(tensor)) for name, tensor in tensors.items()}
+    return {name: compute_ordered_checksum(tensor) for name, tensor in tensors.items()}

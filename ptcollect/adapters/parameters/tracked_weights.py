@@ -42,8 +42,6 @@ class TrackedWeights(Handle):
         is_on_host = arguments.offload or self.pipeline.prefetches
         devices = [torch.device("cpu")] if is_on_host else [param.device for param in self.params.values()]
         connect_ranks(self.pipeline, arguments.group, devices)
-        if self.pipeline.prefetches:
-            connect_background(arguments.group)
         if periods := list(arguments.optimizer_state.values()):  # in a round, a mismatch would look like unequal steps
             send_control(Control(f"attach(optimizer_state=...) with the periods {periods}"), {"group": arguments.group})
         self.deferred: Leaves = {}
@@ -59,6 +57,8 @@ class TrackedWeights(Handle):
         """Checksums of the parameters that have never been trained; one without a checksum counts as changed."""
         tensors = self._drop_rank_local(self.params) | select_replicated_buffers(arguments.model)
         align_replicas(self.pipeline, tensors, arguments.group, arguments.replicas)
+        if self.pipeline.prefetches:
+            connect_background(arguments.group)
 
     def _find_rank_local(self, layout: ModelLayout) -> set[int]:
         """Return the ids of the parameters that DDP or FSDP2 ignores and that the pipeline's ranks do not replicate."""

@@ -87,7 +87,7 @@ class DuringBackward(Pipeline):
         # Backward has ended: run on the leaves that it has really delivered.
         delivered = arrivals.take(_sort_paths(arrivals.usage.paths, arrivals))
         whole = _join_stages(stages if reuse is None else (Committing(head, reuse), *rest))
-        whole, context = (WithSparse(whole) if arrivals.usage.sparse else whole).enter_settings(context)
+        whole, context = (WithSparse(whole) if arrivals.usage.sparse else whole)._enter_settings(context)
         return await whole.apply(Donated(delivered) if isinstance(tree, Donated) else delivered, state, context)
 
     async def _prepare_stages(self, context: Context) -> tuple[Pipeline, ...] | None:
@@ -196,7 +196,7 @@ class _AsTheyCome(Pipeline):
         # NCCL matches messages by their order, which unequal numbers of requests would shift against another bucket's.
         runs_alone = context.call.custom.is_possible and inner._traits.may_be_asymmetric
         context = context.replace(wire=context.wire.replace(is_one_bucket=True))
-        sender, part_context = inner.enter_settings(context)
+        sender, part_context = inner._enter_settings(context)
         place = dict(zip(tree, itertools.count()))
         sizes = [sum(map(_get_nbytes, map(tree.__getitem__, paths))) for paths in self.by]
         self.arrivals.expect_parts(self.by, self.absent)

@@ -316,7 +316,7 @@ class CallSteps:
         # During backward, the leaves are only templates. DDP donates its buckets, in which no gradients overlap.
         if may_overwrite and (self.arrivals is not None or have_disjoint_memory(leaves)):
             leaves = Donated(leaves)
-        pipeline, inner_context = pipeline.enter_settings(context)
+        pipeline, inner_context = pipeline._enter_settings(context)
         leaves, stage_states = await pipeline.apply(leaves, inputs.stage_states, inner_context)
         return Outputs(leaves, stage_states, context)
 

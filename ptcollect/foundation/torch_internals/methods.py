@@ -10,6 +10,8 @@ from typing import Any
 
 from torch import nn
 
+from ptcollect.foundation.compiling import eager
+
 
 class Patch:
     """Replaces the function `name` of a class or module with ``wrap(function)``, for the whole process."""
@@ -79,17 +81,18 @@ def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[
     Several wrappers can be undone in any order. Copies and pickles of `owner` have the method of their class.
     """
     # The closure ends up in deep copies, so it does not hold `owner`.
-    identity, previous, is_active = id(owner), vars(owner).get(name), True
+    identity, previous = id(owner), vars(owner).get(name)
+    active: Callable[..., Any] | None = around
 
     @functools.wraps(getattr(previous or getattr(owner, name), "__func__", previous))
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         is_owner = id(self) == identity
         method = previous if is_owner and previous is not None else MethodType(getattr(type(self), name), self)
-        return around(method, *args, **kwargs) if is_owner and is_active else method(*args, **kwargs)
+        return active(method, *args, **kwargs) if is_owner and active is not None else method(*args, **kwargs)
 
     def unwrap() -> None:
-        nonlocal is_active
-        is_active = False
+        nonlocal active
+        active = None  # copies of `owner` would keep it alive
         if vars(owner).get(name) is wrapper:
             del vars(owner)[name]
             vars(owner).update({} if previous is None else {name: previous})
@@ -101,3 +104,34 @@ def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[
         function.original = type(owner), name
     wrapper = vars(owner)[name] = MethodType(function, owner)
     return unwrap
+
+
+class _EagerMethod:
+    """Calls a bound method without compiling it, and is copied and pickled by the name of that method."""
+
+    def __init__(self, method: MethodType) -> None:
+        self._method = method
+
+    @eager
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._method(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._method.__self__, self._method.__name__)
+
+
+def wrap_traced_method(module: nn.Module, name: str, around: Callable[..., Any]) -> Callable[[], None]:
+    """Like `wrap_method`, for a method whose caller ``torch.compile`` may trace.
+
+    The compiler of torch 2.6 rejects a bound method whose function is a `partial`.
+    """
+    unwrap = wrap_method(module, name, around)
+    method = vars(module)[name]
+    wrapper = vars(module)[name] = _EagerMethod(method)
+
+    def unwrap_both() -> None:
+        if vars(module).get(name) is wrapper:
+            vars(module)[name] = method
+        unwrap()
+
+    return unwrap_both
