@@ -101,6 +101,8 @@ def wrap_unusual_model(kind, rank):
         mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
         parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
         return [DistributedDataParallel(model, device_mesh=mesh["dp"], **SMALL)]
+    if kind == "call in backward":
+        model[0].register_forward_hook(lambda module, _, output: pc.all_gather(output).flatten(0, 1))
     if kind == "shared layers":
         other = nn.Sequential(build_model()[0], *model[1:])
         return [DistributedDataParallel(each, **SMALL) for each in (model, other)][::-1]
@@ -125,7 +127,7 @@ def wrap_unusual_model(kind, rank):
 UNUSUAL_PARAMETERS = "names differ", "frozen subclass", "dropped layer", "ignored", "unfrozen on one rank"
 
 
-@on_ranks(2, kind=(*UNUSUAL_PARAMETERS, "tensor parallel", "shared layers", "no cap"))
+@on_ranks(2, kind=(*UNUSUAL_PARAMETERS, "tensor parallel", "call in backward", "shared layers", "no cap"))
 def test_hook_without_a_module_averages_whatever_plain_ddp_averages(rank, n, kind):
     def collect_gradients(hook):
         ddps, gradients = wrap_unusual_model(kind, rank), []

@@ -19,12 +19,17 @@ class Deliveries:
         self.buckets: list[list[Tensor]] = []
         self._is_complete = True
         self._is_regular = True
+        self._earlier_calls = 0
         self._first_buffer: ref[Tensor] | None = None
 
-    def add_bucket(self, bucket: GradBucket) -> None:
-        """Record `bucket`. The first bucket of a pass replaces the record."""
+    def add_bucket(self, bucket: GradBucket, calls: int) -> None:
+        """Record `bucket`, which follows so many `calls` on its group. A pass's first bucket replaces the record."""
         if self._is_complete:
             self.buckets, self._first_buffer = [], ref(bucket.buffer())
+            self._earlier_calls = calls
+        # A call that the program makes between two buckets would wait for ever behind a call for the whole pass.
+        if calls != self._earlier_calls + len(self.buckets):
+            self._is_regular = False
         # Buckets come out of order if DDP skips some, or if two DDP modules share parameters.
         if bucket.index() != len(self.buckets) or bucket.buffer().is_sparse:
             self._is_regular = False

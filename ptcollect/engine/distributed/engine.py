@@ -133,6 +133,11 @@ def list_passes(group: Group | None) -> list[Arrivals]:
     return list(_communicator_of(group).queue.passes)
 
 
+def count_calls(group: Group | None) -> int:
+    """Return the number of calls that this rank has begun on `group`, without delayed rounds."""
+    return _communicator_of(group).entered
+
+
 @eager
 def send_control(control: Control, options: RunOptions, caller: Caller = AUXILIARY) -> Reply:
     """Exchange flags or other metadata with the group's ranks, as `control` specifies, and return the reply."""
