@@ -128,7 +128,7 @@ def list_assumptions(job: PlanJob, defaults: dict[str, str], *, has_nodes: bool)
 
 def _list_gpu_assumptions(job: PlanJob, late_share: float) -> Iterator[str]:
     yield f"{late_share:.0%} of the gradients are sent after backward (an embedding of up to {VOCABULARY:,} tokens)."
-    yield "The host needs about 0.4 ms per collective; hosts differ by a factor of two."
+    yield "The host needs about 0.3 ms per collective; hosts differ by a factor of two."
     if job.wrapper == "fsdp":
         yield "--compute excludes all traffic. FSDP2 gathers bfloat16 weights in every pass."
         yield "Weights are most of its traffic, and are compressed only with --weights sqrt8."

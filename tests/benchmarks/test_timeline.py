@@ -53,13 +53,13 @@ def test_host_time_is_the_price_of_the_calls_plus_an_overhead_per_launch():
     kernels = [Entry(seconds * 10**9, 0, "kernel", ("triton::encode", 0)) for seconds in (2, 2, 3)]
     journal = [*make_journal(STEP), *kernels]
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(3 * 2e-6)
-    assert predict_step(journal, MACHINE, tokens=1, counts_host=True) == pytest.approx(3 + 3 * 35e-6 + 2e-6)
-    assert sum_host_seconds(journal) == pytest.approx(3 + 3 * 35e-6)
+    assert predict_step(journal, MACHINE, tokens=1, counts_host=True) == pytest.approx(3 + 3 * 10e-6 + 2e-6)
+    assert sum_host_seconds(journal) == pytest.approx(3 + 3 * 10e-6)
 
 
 def test_the_hosts_differ_in_the_price_of_a_call_but_not_of_a_launch():
     journal = [*make_journal(STEP), Entry(1000 * 1500, 0, "kernel", ("triton::encode", 0))]
-    expected = {"fast": 1000 * 0.75e-6 + 35e-6 + 2e-6, "slow": 1000 * 1.5e-6 + 35e-6 + 2e-6}
+    expected = {"fast": 1000 * 0.75e-6 + 10e-6 + 2e-6, "slow": 1000 * 1.5e-6 + 10e-6 + 2e-6}
     assert predict_on_hosts(journal, MACHINE, tokens=1) == pytest.approx(expected)
 
 
