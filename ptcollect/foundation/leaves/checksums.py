@@ -26,7 +26,7 @@ def compute_ordered_checksum(tensor: Tensor) -> int:
     factors = torch.empty(min(len(bits), _CHUNK), dtype=torch.int64, device="cpu").random_(generator=generator)
     factors = (factors | 1).to(bits.device)
     checksum = factors.new_zeros(())
-    for chunk in bits.split(_CHUNK):
+    for chunk in torch.split(bits, _CHUNK):
         checksum = checksum * _CHUNK_FACTOR + (chunk * factors[: len(chunk)]).sum()
     return int(checksum)
 
