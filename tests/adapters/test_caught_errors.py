@@ -1,4 +1,4 @@
-"""On gloo, a loop that catches an error of a call goes on with its rounds.
+"""On gloo, a loop that catches an error of a call continues its rounds.
 
 `PTCOLLECT_CAUGHT_ERRORS=200` draws more programs.
 """
