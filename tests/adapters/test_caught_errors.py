@@ -7,6 +7,7 @@ import os
 import random
 import threading
 from contextlib import suppress
+from datetime import timedelta
 from typing import NamedTuple
 
 import pytest
@@ -140,3 +141,48 @@ def test_a_logged_mean_does_not_wait_for_a_delayed_round(rank, n):
     assert_equal_on_ranks(model)
     handle.finish()
     handle.remove()
+
+
+def train_with_logs(rank, faults, skipped_steps=()):
+    """Return the logged mean of each step's number, where it has not raised. `faults` has pairs of step and rank."""
+    group = dist.new_group(timeout=timedelta(seconds=20))
+    armed, means = [], {}
+
+    def fail(tree):
+        if armed and armed.pop():
+            raise OSError("the disk is full")
+        return tree
+
+    model = build_model()
+    optimizer = build_sgd(model)
+    # The last stage also runs in local steps, which are then calls that send nothing.
+    pipeline = pc.chain(pc.diloco(EVERY)(pc.average()), pc.stateless(fail))
+    handle = pc.attach(pipeline, model, optimizer, group=group)
+    for step in range(5 * EVERY):
+        optimizer.zero_grad()
+        compute_loss(model, step, rank).backward()
+        armed[:] = [(step, rank) in faults]
+        if (step, rank) not in skipped_steps:
+            with suppress(OSError, pc.PtcollectError):
+                optimizer.step()
+        with suppress(pc.PtcollectError):
+            means[step] = pc.average()(float(step), group=group)
+    handle.finish()
+    assert_equal_on_ranks(model)
+    handle.remove()
+    dist.destroy_process_group(group)
+    return means
+
+
+@on_ranks(2)
+def test_logged_means_stay_in_step_after_two_caught_errors(rank, n):
+    for faults in ({(3, 1), (13, 0)}, {(1, 1), (2, 0)}, {(1, 0), (2, 1)}, {(5, 0), (11, 0)}):
+        means = train_with_logs(rank, faults)
+        assert list(means.values()) == list(means), faults
+        assert set(range(4 * EVERY + 1, 5 * EVERY)) <= means.keys(), faults
+
+
+@on_ranks(2)
+def test_a_rank_that_skips_steps_and_logs_postpones_the_round_if_local_steps_run_a_stage(rank, n):
+    means = train_with_logs(rank, (), skipped_steps={(1, 1), (2, 1)})
+    assert means == {step: step for step in range(5 * EVERY)}

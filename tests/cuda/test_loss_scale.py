@@ -8,7 +8,6 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import HAS_COUNTERS, read_counters
@@ -24,7 +23,7 @@ from tests.cuda.training import (
 )
 from tests.gpu.devices import needs_standins, reuses_ranks
 
-LAYERS, FEATURES = 8, 128
+LAYERS, FEATURES = 8, 40
 
 
 def count_launches():
@@ -85,7 +84,8 @@ def test_a_loss_scale_adds_no_copy_and_no_launch_per_parameter(wrapper, n):
 
 @pytest.mark.parametrize("wrapper", ["ddp", "plain"])
 def test_a_loss_scale_adds_no_memory_or_launches_with_fused_kernels(wrapper):
-    assert_extra_costs(2, wrapper, {"fp16": 0, "int8": 0}, WITHOUT_LARGE_VALUES)
+    # The bucket needs its values, because error feedback skips a step whose stale memory reads as NaN.
+    assert_extra_costs(2, wrapper, {"fp16": 0, "int8": 0}, None)
 
 
 def take_step(model, optimizer, scaler, x):

@@ -26,6 +26,7 @@ from ptcollect.engine.call.arrivals import Arrivals
 from ptcollect.engine.call.caller import Caller, Outcome, Record
 from ptcollect.engine.call.counters import INTEGERS, average_counters, find_counters
 from ptcollect.engine.call.during_backward import DuringBackward
+from ptcollect.engine.call.control import Control
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.in_place import can_defer_results
 from ptcollect.engine.call.loss_scale import apply_loss_scale, check_loss_scale
@@ -91,6 +92,12 @@ class Outputs(NamedTuple):
     context: Context
 
 
+def is_local_step(pipeline: Pipeline | Control, state: State | None) -> bool:
+    """Return whether a call of `pipeline` with `state` lies between two rounds, so that it waits for no peer."""
+    step = read_step(state)
+    return step is not None and isinstance(pipeline, Pipeline) and pipeline.quiet(step)
+
+
 class CallSteps:
     """The five phases of one pipeline call on one rank: `read`, `agree`, `apply`, `verify` and `rebuild`.
 
@@ -119,8 +126,7 @@ class CallSteps:
         self.arrivals = arrivals
         self.rank, self.size = position(endpoint.axes)
 
-        step = read_step(state)
-        self.is_local_step = step is not None and pipeline.quiet(step)
+        self.is_local_step = is_local_step(pipeline, state)
         has_peers = pipeline.needs_group and self.size > 1
         sends_in_background = endpoint.prefetcher is not None
         self.sends = has_peers and not (self.is_local_step or sends_in_background)

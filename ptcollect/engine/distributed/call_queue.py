@@ -144,7 +144,7 @@ class CallStatus:
     """The status of a communicator's current call. Only the communicator modifies it."""
 
     number: int = 0
-    """How many calls have begun."""
+    """How many calls have begun, without local steps."""
     caller: str = ""
     """The adapter or function that made the call, for error messages."""
     meter: Meter | None = None

@@ -17,7 +17,7 @@ from ptcollect.engine.call.caller import Caller, Outcome
 from ptcollect.engine.call.control import Control, run_control
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.order import Order, choose_order
-from ptcollect.engine.call.phases import CallSteps
+from ptcollect.engine.call.phases import CallSteps, is_local_step
 from ptcollect.engine.call.scheduler import drive
 from ptcollect.engine.distributed.call_queue import CallQueue, CallStatus, Job, Steps
 from ptcollect.engine.distributed.first_run import log_first_run
@@ -49,7 +49,8 @@ class Communicator:
         self.dims, self.endpoint = self.groups.dims, self.groups.endpoint
         self.stalls, self.watchdog = self.groups.stalls, self.groups.watchdog
         self.has_peers = any(members.size > 1 for members in dims)
-        self.entered = self.ended = 0  # the calls that the program has begun and ended, without those in the background
+        self.entered = self.ended = 0
+        """The calls that the program has begun and ended, without local steps and calls in the background."""
         self.names = [f"calls {fingerprint(str((list(self.dims), each.identity))).hex()}" for each in dims]
         """A name for each dim, identical on all ranks along that dim."""
         self.compared: WeakValueDictionary[int, Tensor] = WeakValueDictionary()  # by id, as tensors are hard to compare
@@ -99,11 +100,12 @@ class Communicator:
         self, pipeline: Pipeline | Control, tree: Any, state: State | None, options: Options, caller: Caller
     ) -> Any:
         """Run a blocking pipeline call on the current thread, after all earlier calls have finished."""
-        self.entered += 1
+        is_shared = not is_local_step(pipeline, state)
+        self.entered += is_shared
         try:
-            return self.queue.run(self._perform(pipeline, tree, state, options, caller))
+            return self.queue.run(self._perform(pipeline, tree, state, options, caller, is_shared=is_shared))
         finally:
-            self.ended += 1
+            self.ended += is_shared
 
     def _count_end(self, _: object) -> None:
         self.ended += 1
@@ -128,8 +130,9 @@ class Communicator:
         backends = {members.backend(device) for members in self.dims.values() for device in devices}
         inline = bool(backends - {"gloo"}) and not background
         runner = self._open_background() if background else self
+        is_shared = not is_local_step(pipeline, state)
         steps = runner._perform(
-            pipeline, tree, state, options, caller, arrivals, inline=inline, through_host=background
+            pipeline, tree, state, options, caller, arrivals, is_shared=is_shared, inline=inline, through_host=background
         )
         if runner is not self and self.endpoint.last_failed:  # the program's next call reports that, whichever it is
             self.endpoint.last_failed = False
@@ -143,7 +146,7 @@ class Communicator:
         if inline:
             self.watchdog.start()
         future = StreamFuture(runner._streams.select(devices))
-        if not background:
+        if is_shared and not background:
             self.entered += 1
             future.add_done_callback(self._count_end)
         runner.queue.submit(Job(steps, future, inline, tree, state, arrivals))
@@ -204,6 +207,7 @@ class Communicator:
         caller: Caller,
         arrivals: Arrivals | None = None,
         *,
+        is_shared: bool,
         inline: bool = False,
         through_host: bool = False,
     ) -> Steps:
@@ -213,13 +217,14 @@ class Communicator:
         ranks raise. The call is retried only if a peer closed the connections because of a failure in an earlier call,
         which this rank had already finished.
 
+        Only a call that `is_shared` with the peers gets a number, because the ranks may skip or repeat local steps.
         With `inline`, the calling thread runs the call, and not the communication thread. With `through_host`, device
         tensors are copied to the CPU, and sent from there.
         """
         groups, status = self.groups, self._status
         if self.dims:  # a call without a process group cannot outlive one
             status.refuse_if_ended()
-        status.number += 1
+        status.number += is_shared
         status.meter, status.through_host = caller.meter, through_host
         status.is_vote = caller.role == "vote"
         status.caller = pipeline.caller if isinstance(pipeline, Control) else caller.name or "direct call"

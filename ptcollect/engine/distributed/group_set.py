@@ -84,6 +84,7 @@ class GroupSet:
         self.flat_traffic = FlatTrafficWarning()
         self.logged: set[tuple[str, str]] = set()  # see `log_first_run`
         self._status, self._lane = status, lane
+        self._calls_before: dict[str | None, int] = {}  # by axis, the calls that had ended when its group connected
         self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
 
     def post(self, request: Request[Any], task: Task, *, counts: bool = True) -> Transfer | FromBackward:
@@ -92,7 +93,7 @@ class GroupSet:
         if isinstance(request, Arrival):
             return FromBackward(request, max((members.timeout for members in self.dims.values()), default=_FOREVER))
         axis = request.about.axis
-        members = self.dims.get(axis) or self._twins.get(axis) or next(iter(self.dims.values()))
+        members = self._find_members(axis)
         group = self.private.get(members.axis) or self.connect(members)
         if group.host.is_eager:
             self.eager[group.members.axis] = group
@@ -111,6 +112,9 @@ class GroupSet:
         self.driver.in_flight.add(posted)
         posted.post()
         return posted
+
+    def _find_members(self, axis: str | None) -> Members:
+        return self.dims.get(axis) or self._twins.get(axis) or next(iter(self.dims.values()))
 
     async def confirm_launches(self, groups: list[PrivateGroup], options: Options) -> None:
         """Check with a CPU message that every peer has launched its GPU collectives, without waiting for the GPU.
@@ -152,6 +156,7 @@ class GroupSet:
             finally:
                 self.stalls.awaited = None
             self.private[members.axis] = group
+            self._calls_before[members.axis] = self._status.number - 1
             self.endpoint.round_trips[members.axis] = group.host.round_trip
             if [*self.dims] == [members.axis]:  # also without a consistency check
                 self.endpoint.round_trip = group.host.round_trip
@@ -215,16 +220,23 @@ class GroupSet:
         """
         twins = self.endpoint.twins
         if twins is not None and (group := self.private.pop(twins.axis, None)) is not None:
-            group.notes.leave(Note(self._status.number, self.endpoint.name, why))
+            group.notes.leave(Note(self._count_calls(group.members), self.endpoint.name, why))
             group.drop()
+
+    def _count_calls(self, members: Members) -> int:
+        """Return the number of the current call among those on the present connections of `members`.
+
+        Unlike a count from the start, it is the same on ranks that have raised in different calls before.
+        """
+        return self._status.number - self._calls_before[members.axis]
 
     def _explain_loss(self, text: str, note: Note | None, request: Request[Any]) -> Exception:
         """Build the exception for a failed transfer.
 
         The message combines the backend's error `text` with a peer's failure report `note`, if there is one.
         """
+        members = self._find_members(request.about.axis)
         if note is None:
-            members = self.dims.get(request.about.axis) or next(iter(self.dims.values()))
             never_called = request.about.stage == "agreement" and not isinstance(members, Invited)
             caller = _USER_CALLS.get(self._status.caller, self._status.caller)
             advice = _LONE_CAPTURE if is_capturing() else _MISSING_CALL
@@ -234,14 +246,14 @@ class GroupSet:
                 gone=True,
             )
         is_control = isinstance(request, Exchange) and request.control
-        if is_control and note.call < self._status.number and not self._status.is_vote:
+        if is_control and note.call < self._count_calls(members) and not self._status.is_vote:
             return EarlierFailureError()
         return PeerLostError(f"{note.who} failed: {note.why} ({text})")
 
     def drop(self, why: str) -> None:
         """Tell the peers `why` the call has failed, and close all groups."""
         for private in list(self.private.values()):
-            private.notes.leave(Note(self._status.number, self.endpoint.name, why))
+            private.notes.leave(Note(self._count_calls(private.members), self.endpoint.name, why))
         self.endpoint.checked.clear()  # it is unknown which consistency checks the peers have completed
         self.endpoint.launch_orders.clear()
         self.close()

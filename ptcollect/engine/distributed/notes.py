@@ -19,7 +19,7 @@ Silence = FutureTimeoutError  # the builtin TimeoutError only from Python 3.11 o
 
 @dataclass(frozen=True)
 class Note:
-    """A failure report for the peers: the call's number, the failing rank's name, and the cause."""
+    """A failure report for the peers: the call's number since connecting, the failing rank's name, and the cause."""
 
     call: int
     who: str
