@@ -6,6 +6,7 @@ import inspect
 from contextlib import suppress
 from typing import Any
 
+# Those of wrappers that take **kwargs, and those that torch's schedulers add.
 _USUAL_SETTINGS = {"lr", "weight_decay", "betas", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
 
 

@@ -144,6 +144,37 @@ def test_hook_without_a_module_averages_whatever_plain_ddp_averages(rank, n, kin
     torch.testing.assert_close(collect_gradients(pc.as_ddp_hook(pc.ring_reduce())), collect_gradients(None))
 
 
+class Probed(nn.Module):
+    """A model with a probe on its detached features, so that each of its two losses has its own parameters."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body, self.probe = (nn.Sequential(*(nn.Linear(16, 16) for _ in range(3))) for _ in range(2))
+
+    def forward(self, x):
+        features = self.body(x)
+        return self.probe(features.detach()).square().sum(), features.square().sum()
+
+
+@on_ranks(2, adapter=("hook", "hook with a module", "attach"), is_clipped=(False, True))
+def test_a_backward_call_for_each_loss_of_one_forward_pass_is_one_step(rank, n, adapter, is_clipped):
+    stock, ddp = (DistributedDataParallel(Probed(), **SMALL) for _ in range(2))
+    pipeline = CLIPPED if is_clipped else MEAN
+    if adapter == "attach":
+        pc.attach(pipeline, ddp)
+    else:
+        ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, None if adapter == "hook" else ddp))
+    for step in range(5):
+        for model in (stock, ddp):
+            model.zero_grad()
+            for loss in model(batch(step, rank, 4, 16)):
+                loss.backward()
+        if is_clipped:
+            nn.utils.clip_grad_norm_(stock.parameters(), 0.1)
+        torch.testing.assert_close([x.grad for x in ddp.parameters()], [x.grad for x in stock.parameters()])
+
+
 @on_ranks(2)
 def test_hook_without_a_module_averages_a_written_gradient_in_a_bucket_view(rank, n):
     model = build_model()

@@ -3,6 +3,7 @@
 import copy
 import gc
 import os
+import weakref
 from pathlib import Path
 from unittest import mock
 
@@ -14,6 +15,7 @@ from torch.distributed.checkpoint import state_dict_saver
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, get_state_dict, set_state_dict
 
 import ptcollect as pc
+from ptcollect.adapters.parameters.load_order import restored_replicas
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, assert_equal_on_ranks, build_model, build_sgd, flatten, train
 from tests.support.gathering import at_rank_0, gather_objects
@@ -270,10 +272,48 @@ def test_after_the_first_step_a_load_of_the_checkpoints_model_applies(rank, n):
     end(handle)
 
 
+@on_ranks(2, changed=(0, -1), is_in_place=(False, True))
+def test_other_weights_are_loaded_whole_although_some_equal_a_peers(rank, n, changed, is_in_place):
+    model, optimizer, handle, weights = resume_in_memory()
+    weights[[name for name, _ in model.named_parameters()][changed]] += 1
+    state = model.state_dict() if is_in_place else copy.deepcopy(weights)
+    for name, tensor in state.items():  # as torch.distributed.checkpoint does
+        tensor.copy_(weights[name])
+    model.load_state_dict(state)
+    torch.testing.assert_close(model.state_dict(), weights, rtol=0, atol=0)
+    train(model, optimizer, range(SAVED_AT, 8))
+    assert_equal_on_ranks(model)
+    end(handle)
+
+
 @on_ranks(2)
-def test_a_broadcast_directly_after_a_resume_applies(rank, n):
+def test_a_swap_returns_to_restored_weights_that_share_memory_with_their_checkpoint(rank, n):
+    model, optimizer, handle = start()
+    train(model, optimizer, range(SAVED_AT))
+    handle.load_state_dict(handle.state_dict(gather=False))
+    backup = copy.deepcopy(model.state_dict())
+    model.load_state_dict(build()[0].state_dict())
+    model.load_state_dict(backup)
+    torch.testing.assert_close(model.state_dict(), backup, rtol=0, atol=0)
+    end(handle)
+
+
+@on_ranks(2)
+def test_a_copy_of_a_resumed_model_does_not_keep_the_checkpoint_alive(rank, n):
+    model, optimizer, handle, _ = resume_in_memory()
+    average = copy.deepcopy(model)
+    (replica,) = map(weakref.ref, restored_replicas)
+    train(model, optimizer, [SAVED_AT])
+    gc.collect()
+    assert replica() is None
+    average.load_state_dict(model.state_dict())
+    end(handle)
+
+
+@on_ranks(2, is_state_dict=(False, True))
+def test_a_broadcast_directly_after_a_resume_applies(rank, n, is_state_dict):
     model, optimizer, handle, first_weights = resume_in_memory()
-    pc.sync_params(pc.broadcast(), model)
+    pc.sync_params(pc.broadcast(), model.state_dict() if is_state_dict else model)
     assert torch.equal(flatten(model.state_dict().values()), flatten(first_weights.values()))
     train(model, optimizer, range(SAVED_AT, 8))
     assert_equal_on_ranks(model)

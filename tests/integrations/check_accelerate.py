@@ -94,7 +94,15 @@ def check_a_registered_ema_resumes_and_ends_averaged(folder, registered):
 
 
 WRONG_ENDINGS = ("save", "checkpoint and save", "EMA and save")
-RIGHT_ENDINGS = ("finish and save", "save at a round", "save and save_model", "checkpoint", "own checkpoint", "EMA")
+RIGHT_ENDINGS = (
+    "finish and save",
+    "save at a round",
+    "save and save_model",
+    "checkpoint",
+    "own checkpoint",
+    "EMA",
+    "load",
+)
 
 
 @cases(ending=WRONG_ENDINGS + RIGHT_ENDINGS)
@@ -112,6 +120,8 @@ def check_end_training_raises_only_after_a_save_of_one_ranks_model(folder, endin
         elif action == "own checkpoint":
             run.net.state_dict()
             run.handle.state_dict()
+        elif action == "load":  # safetensors' loader takes a state dict to compare the keys
+            run.net.load_state_dict(run.net.state_dict())
         elif action == "finish":
             run.handle.finish()
         elif action == "save_model":

@@ -52,6 +52,12 @@ class PassTracker:
                 defer_to_finalization(ddp, backward, self._report_outcome)
         return backward
 
+    def finish_pass(self, backward: BackwardPass) -> None:
+        """Let `backward` go on without further buckets. Whatever DDP delivers next belongs to another pass."""
+        if backward in self.unfinished:
+            self.unfinished.remove(backward)
+        backward.finish()
+
     def finish_backward(self, backward: BackwardPass) -> None:
         """Write the postponed results of a backward pass to DDP's buckets, and schedule the reporting of errors.
 
@@ -59,10 +65,12 @@ class PassTracker:
         nested backward of each reentrant activation checkpoint.
         """
         is_outermost = not in_autograd_node()
+        if is_outermost and backward in self.unfinished and backward.continues_later:
+            return
         if not backward.is_timed and (is_outermost or backward.complete):
             backward.time_end_of_backward()
         if is_outermost:
-            backward.finish()
+            self.finish_pass(backward)
         backward.run_postponed()
         if not backward.awaits_finalization:
             at_end_of_backward(lambda: self._report_outcome(backward))
@@ -70,8 +78,6 @@ class PassTracker:
     def _report_outcome(self, backward: BackwardPass) -> None:
         if in_autograd_node() and not backward.complete and backward in self.unfinished:
             return  # the outer backward continues
-        if backward.ended and backward in self.unfinished:
-            self.unfinished.remove(backward)
         backward.raise_failure()
         backward.track_gradients()
         backward.binding.drift.report(backward.caller.probe)

@@ -2,7 +2,7 @@
 
 Those hold one rank's values, and would replace this rank's own. But a loop may also load other weights after a resume,
 or reset its optimizer. Checksums tell the two apart: each rank posts those of the replica that it has loaded, and a
-later load of values that some rank has saved leaves this rank's in place. This lasts until the first step.
+later load leaves this rank's in place if some rank has saved each of its parameters. This lasts until the first step.
 
 A load need not communicate, so the checksums go through the store. Each rank decides only about its own tensors.
 """
@@ -11,22 +11,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from ptcollect.adapters.optimizer_settings import list_setting_keys
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.parameters.checkpoint import load_optimizer
+from ptcollect.adapters.parameters.edits import Edits
 from ptcollect.adapters.parameters.optimizer_state import iterate_state
 from ptcollect.engine.distributed.board import Board
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.checksums import compute_ordered_checksum, has_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.modules import list_own_tensors
+from ptcollect.foundation.leaves.traced import find_storage
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.methods import wrap_method
@@ -77,6 +81,17 @@ class SavedChecksums:
             yield self._peers[rank]
 
 
+@dataclass
+class _Load:
+    """One call of ``load_state_dict``, which visits the modules one by one."""
+
+    missing_keys: object = None
+    """The list that torch passes to each of these modules, and so identifies the call."""
+    has_other_weights: bool = False
+    skipped: list[tuple[Tensor, Tensor]] = field(default_factory=list)
+    """Each tensor that has been left as the handle restored it, and the value that the call has for it."""
+
+
 class RestoredReplica:
     """Watches the loads into `model` and its optimizers, after the handle has loaded this rank's replica.
 
@@ -88,7 +103,7 @@ class RestoredReplica:
         restored: the values that the handle has given them, which differ at another world size.
         pairs: each optimizer, and the entry that it has got.
         share: exchanges this rank's checksums with the other ranks.
-        on_keep: called with each tensor that a load has left as the handle has restored it.
+        edits: is told which writes are undone, and which are made late.
     """
 
     def __init__(
@@ -100,10 +115,12 @@ class RestoredReplica:
         restored: Leaves,
         pairs: Sequence[tuple[Any, State]],
         share: Callable[[Checksums], SavedChecksums],
-        on_keep: Callable[[Tensor], None],
+        edits: Edits,
     ) -> None:
-        self._owner, self._restored, self._on_keep = owner, restored, on_keep
+        self._owner, self._edits = owner, edits
         self._tensors = {name: tensors[name] for name in saved if has_checksum(tensors[name])}
+        self._restored = {name: _separate_value(restored[name], tensor) for name, tensor in self._tensors.items()}
+        self._load = _Load()
         self._names = {id(tensor): name for name, tensor in self._tensors.items()}
         self._was_exposed = False
         """Whether the model has given out a state dict, through which its tensors can be written without a load."""
@@ -123,7 +140,8 @@ class RestoredReplica:
 
     def release(self, tensors: Iterable[Tensor]) -> None:
         """Stop if `tensors`, which the loop is about to write on purpose, include one of the model's."""
-        if not self._names.keys().isdisjoint(map(id, tensors)):
+        storages = {find_storage(local(tensor)) for tensor in self._tensors.values()}  # a state dict holds aliases
+        if any(find_storage(local(tensor)) in storages for tensor in tensors if has_checksum(tensor)):
             self.stop()
 
     def stop(self) -> None:
@@ -133,18 +151,44 @@ class RestoredReplica:
         restored_replicas.discard(self)
 
     def _load_module(
-        self, module: nn.Module, load: Callable[..., None], state_dict: Any, prefix: str, *args: Any, **kwargs: Any
+        self,
+        module: nn.Module,
+        load: Callable[..., None],
+        state_dict: Any,
+        prefix: str,
+        local_metadata: Any,
+        strict: bool,
+        missing_keys: list[str],
+        *args: Any,
+        **kwargs: Any,
     ) -> None:
+        if missing_keys is not self._load.missing_keys:
+            self._load = _Load(missing_keys)
         for key, tensor in list_own_tensors(module).items():
             name, value = self._names.get(id(tensor)), state_dict.get(prefix + key)
             if name is None or not has_checksum(value) or local(value).shape != local(tensor).shape:
                 continue
+            if self._load.has_other_weights:
+                break
             if self._saved.contain(name, compute_ordered_checksum(value)):
+                self._load.skipped.append((tensor, _separate_value(value, tensor)))
                 # torch.distributed.checkpoint has already written into the tensor. The dict is torch's own copy.
                 local(tensor).detach().copy_(self._restored[name])
                 state_dict[prefix + key] = tensor
-                self._on_keep(tensor)
-        load(state_dict, prefix, *args, **kwargs)
+                self._edits.forget_writes(tensor)
+            elif isinstance(tensor, nn.Parameter):  # a forward pass between the two saves can change a buffer
+                self._write_skipped()
+        load(state_dict, prefix, local_metadata, strict, missing_keys, *args, **kwargs)
+
+    def _write_skipped(self) -> None:
+        """Complete a load of other weights, some of which equal a rank's, as those of an idle expert do."""
+        skipped, self._load.skipped = self._load.skipped, []
+        self._load.has_other_weights = True
+        for tensor, value in skipped:
+            own = local(tensor).detach()
+            if not torch.equal(own, value.to(own)):
+                own.copy_(value)
+                self._edits.note_edits([tensor])
 
     def _load_optimizer(
         self, optimizer: Any, index: int, entry: State, load: Callable[..., Any], /, *args: Any, **kwargs: Any
@@ -184,6 +228,12 @@ class RestoredReplica:
                 f"{self._owner}: the first rank's weights were read into model.state_dict() after the handle had "
                 "restored this rank's own; load the handle last, or pass that state dict to model.load_state_dict()"
             )
+
+
+def _separate_value(value: Tensor, tensor: Tensor) -> Tensor:
+    """Return this rank's part of `value`, copied if writing into `tensor` could change it."""
+    value = local(value).detach()
+    return value.to("cpu", copy=True) if find_storage(value) == find_storage(local(tensor)) else value
 
 
 def _name_moments(optimizer: Any, index: int) -> Leaves:

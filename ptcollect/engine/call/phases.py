@@ -24,9 +24,9 @@ from torch import Tensor
 from ptcollect.engine.call.agreement import Proposal, agree, agree_with_twins, canonical_once
 from ptcollect.engine.call.arrivals import Arrivals
 from ptcollect.engine.call.caller import Caller, Outcome, Record
+from ptcollect.engine.call.control import Control
 from ptcollect.engine.call.counters import INTEGERS, average_counters, find_counters
 from ptcollect.engine.call.during_backward import DuringBackward
-from ptcollect.engine.call.control import Control
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.in_place import can_defer_results
 from ptcollect.engine.call.loss_scale import apply_loss_scale, check_loss_scale

@@ -132,7 +132,15 @@ class Communicator:
         runner = self._open_background() if background else self
         is_shared = not is_local_step(pipeline, state)
         steps = runner._perform(
-            pipeline, tree, state, options, caller, arrivals, is_shared=is_shared, inline=inline, through_host=background
+            pipeline,
+            tree,
+            state,
+            options,
+            caller,
+            arrivals,
+            is_shared=is_shared,
+            inline=inline,
+            through_host=background,
         )
         if runner is not self and self.endpoint.last_failed:  # the program's next call reports that, whichever it is
             self.endpoint.last_failed = False
