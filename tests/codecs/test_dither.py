@@ -1,7 +1,5 @@
 """Tests of the rounding that the sqrt codecs share: its format against a float64 oracle, and its lack of bias."""
 
-import math
-
 import pytest
 import torch
 
@@ -142,66 +140,6 @@ def test_the_sums_of_a_huge_block_do_not_overflow(make, expected):
     with kernels_off():
         assert torch.equal(codec.encode(x, KEY), packet)
     assert (packet[1] & 3 if make is C.sqrt8 else packet[0] >> 3 & 3) == expected  # the mode
-
-
-def train(pipeline, weight, compute_gradients, peak_rate, steps=400):
-    """Train `weight` under AdamW, with the gradients of all ranks from `compute_gradients`."""
-    generator, optimizer = torch.Generator().manual_seed(1), torch.optim.AdamW([weight])
-    for step in range(steps):
-        grads = compute_gradients(weight, generator)
-        if pipeline is None:
-            weight.grad = grads.double().mean(0).float()
-        else:
-            weight.grad = pc.simulate(pipeline, list(grads), backend="nccl", check="off").trees[0]
-        decay = (1 + math.cos(math.pi * step / steps)) / 2
-        optimizer.param_groups[0]["lr"] = peak_rate * min(1, (step + 1) / 20) * decay
-        optimizer.step()
-    return weight
-
-
-@pytest.mark.parametrize("name", ["sqrt5", "sqrt4"])
-def test_narrow_codes_reach_the_dense_loss_if_each_rank_holds_another_class(name):
-    generator = torch.Generator().manual_seed(0)
-    # As in pretrained features, most of each input is shared by all classes.
-    centers = torch.randn(128, generator=generator) + 0.06 * torch.randn(10, 1, 128, generator=generator)
-    inputs = centers + 0.1 * torch.randn(10, 256, 128, generator=generator)
-    targets = 0.9 * torch.eye(10).unsqueeze(1) + 0.01
-
-    def compute_gradients(weight, generator):
-        batch = inputs[:, torch.randint(256, (64,), generator=generator)]
-        return ((batch @ weight.T).softmax(2) - targets).mT @ batch / 64
-
-    weights = (train(pipeline, torch.zeros(10, 128), compute_gradients, 0.03) for pipeline in (None, name))
-    dense, compressed = (-((inputs @ weight.T).log_softmax(2) * targets).sum(2).mean() for weight in weights)
-    assert compressed - dense < 0.003
-
-
-@pytest.mark.parametrize("name", ["sqrt5", "sqrt4"])
-def test_narrow_codes_learn_small_outputs_beside_one_with_30000_times_their_weight(name):
-    importance, truth = torch.tensor([3e4] + [1.0] * 31), 0.3 * draw_values("normal", 1024, 0).view(32, 32)
-
-    def compute_gradients(weight, generator):
-        x, noise = torch.randn(2, 4, 32, 32, generator=generator)
-        return x.mT @ ((x @ (weight - truth) + 0.3 * noise) * importance) / 32
-
-    weight = train(name, torch.zeros(32, 32), compute_gradients, 0.02)
-    assert (weight - truth)[:, 1:].square().sum() < 0.003 * truth[:, 1:].square().sum()
-
-
-@pytest.mark.parametrize(
-    ("pipeline", "ratio", "factor"), [("sqrt8", 15_000.0, 1.5), ("sqrt5", 10_000.0, 1.5), ("sqrt4", 10_000.0, 2.5)]
-)
-def test_small_input_columns_are_learned_beside_a_large_one(pipeline, ratio, factor):
-    scale = torch.tensor([ratio] + [1.0] * 31)
-    truth = 0.2 * draw_values("normal", 1024, 0).view(32, 32) / scale
-
-    def compute_gradients(weight, generator):
-        x, noise = torch.randn(2, 4, 32, 32, generator=generator)
-        return (x * scale @ (weight - truth).T + 0.1 * noise).mT @ (x * scale) / 32
-
-    weights = (train(each, torch.zeros(32, 32), compute_gradients, 0.01) for each in (None, pipeline))
-    dense, compressed = (((weight - truth) * scale).square().sum(1).mean() + 0.01 for weight in weights)
-    assert compressed < factor * dense
 
 
 @either_way

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import logging
 import math
 import random
 import warnings
@@ -590,13 +591,21 @@ def is_stated_deadlock(program, error):
     return may_deadlock(program) and "deadlock" in str(error)
 
 
+def is_unexpected_log(record):
+    """Return whether the log `record` is more than the advice that some drawn layouts rightly get."""
+    return "of the bytes of a step" not in record.getMessage()
+
+
 @contextlib.contextmanager
 def set_up(program):
-    """Turn unexpected warnings into errors, and apply the program's size thresholds."""
+    """Turn unexpected warnings into errors, drop expected log lines, and apply the program's size thresholds."""
     with warnings.catch_warnings(), contextlib.ExitStack() as stack:
         warnings.simplefilter("error")
         for message in EXPECTED_WARNINGS:
             warnings.filterwarnings("ignore", message)
+        logger = logging.getLogger("ptcollect")
+        logger.addFilter(is_unexpected_log)
+        stack.callback(logger.removeFilter, is_unexpected_log)
         if program.thresholds == "tiny":
             for module, values in TINY_THRESHOLDS.items():
                 stack.enter_context(mock.patch.multiple(importlib.import_module(module), **values))
