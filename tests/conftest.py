@@ -30,15 +30,23 @@ import torch
 from ptcollect.engine.call.caller import AUXILIARY
 from ptcollect.engine.distributed.process_groups import used_group
 from tests.cuda.standins import library
-from tests.support import quick, ranks, records, releases, scheduling, slow_cases
+from tests.support import changed, ranks, records, releases, scheduling, seconds, selection
 from tests.support.platforms import needs_hash_store, needs_shared_memory
+
+SECTION = "stand-ins" if library.IS_ACTIVE else "cpu"
+SECONDS = seconds.read_seconds(SECTION)
+SELECTIONS = {
+    "quick": selection.QUICK,
+    "ci": selection.CI_ON_STANDINS if library.IS_ACTIVE else selection.CI,
+    "oldest": selection.OLDEST,
+}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    for flag, selection in (("--quick", quick.CASES), ("--oldest", quick.OLDEST)):
-        text = "run only a selection of tests/support/quick.py"
-        parser.addoption(flag, dest="selection", action="store_const", const=selection, help=text)
-    parser.addoption("--ci", action="store_true", help="leave out the cases that tests/support/slow_cases.json lists")
+    for name in SELECTIONS:
+        text = "run only this selection of tests/support/selection.py"
+        parser.addoption(f"--{name}", dest="selection", action="store_const", const=name, help=text)
+    parser.addoption("--renew-seconds", action="store_true", help="measure the tests for tests/support/seconds.json")
     parser.addoption("--record", type=Path, metavar="FILE", help="append each test's seconds and outcome to FILE")
     parser.addoption("--passed-in", type=Path, metavar="FILE", help="leave out what has passed in this --record")
 
@@ -48,6 +56,11 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(50_000)  # the default of 700 collects far too often
     config.addinivalue_line("markers", "on_ranks: see `on_ranks` in support/ranks.py")
     config.addinivalue_line("markers", "emulation: checks more on the emulated device than on the stand-in GPUs")
+    config.addinivalue_line("markers", "counts_as(name): the cases with this name are selected like one function")
+    if config.getoption("renew_seconds"):
+        from tests.support.stopwatch import Stopwatch  # a GPU machine may lack psutil
+
+        config.pluginmanager.register(Stopwatch(SECTION))
     # Libraries choose their folders on import. They would write to HOME or the checkout, or leave files in /tmp.
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
         os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
@@ -69,19 +82,20 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> scheduling.S
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if (selection := config.getoption("selection")) and collection_path.suffix == ".py":
-        name = collection_path.relative_to(Path(__file__).parent).as_posix()
-        return None if quick.needs_file(name, selection) else True  # False would overrule --ignore
+    # CI imports every file, because any of them may get further cases.
+    if config.getoption("selection") in ("quick", "oldest") and collection_path.suffix == ".py":
+        file = collection_path.relative_to(Path(__file__).parent).as_posix()
+        is_needed = selection.needs_file(file, SELECTIONS[config.getoption("selection")], SECONDS)
+        return None if is_needed else True  # False would overrule --ignore
     return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
     collected = set(items)
-    names_a_case = any(argument.endswith("]") for argument in config.args)
-    if selection := config.getoption("selection"):
-        items[:] = quick.select_tests(items, selection)
-    elif config.getoption("ci") and not names_a_case:
-        items[:] = slow_cases.thin_cases(items, slow_cases.SECTIONS["stand-ins" if library.IS_ACTIVE else "cpu"])
+    names_a_test = any("::" in argument for argument in config.args)
+    if (name := config.getoption("selection")) and not names_a_test:
+        recent = changed.list_recent_tests() if name == "ci" else ()
+        items[:] = selection.select_tests(items, SELECTIONS[name], SECONDS, recent)
     if record := config.getoption("passed_in"):
         repeated = records.find_repeated(items, record)
         items[:] = [item for item in items if item not in repeated]
@@ -103,9 +117,6 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
-    if stale := slow_cases.list_stale_ids(reports):
-        terminalreporter.section("ids that no test has; delete them from tests/support/slow_cases.json")
-        terminalreporter.write_line("\n".join(stale))
     is_worker = hasattr(config, "workerinput")  # xdist's main process gets the reports of all workers
     if config.getoption("record") and not is_worker:
         records.append_reports(config.getoption("record"), reports)
@@ -130,9 +141,7 @@ def _replace_ranks() -> Iterator[None]:
     ranks.discard_all()
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if message := item.stash.get(slow_cases.REJECTION, None):
-        pytest.fail(message, pytrace=False)
+def pytest_runtest_setup() -> None:
     torch.default_generator.manual_seed(0)  # independent of earlier tests
 
 

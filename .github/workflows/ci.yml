@@ -21,9 +21,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lint, quick, oldest, adapters, core, gpu, libraries]
+        part: [lint, pages, quick, oldest, suite, gpu, libraries]
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 11 # the last ten commits select further cases
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"

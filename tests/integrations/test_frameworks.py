@@ -15,6 +15,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import time
 import traceback
 import warnings
 from datetime import timedelta
@@ -28,6 +29,7 @@ import ptcollect as pc
 from ptcollect.engine.distributed.threads import disable_preemption
 from tests.support.pages import ROOT
 from tests.support.platforms import IS_LINUX, LOOPBACK, require_fork
+from tests.support.stopwatch import OWN_SECONDS
 
 WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
@@ -84,6 +86,7 @@ def run_rank(index, size, folder, cases):
         outcome = folder / f"{name}.{index}"
         outcome.write_text("did not finish")
         GradientState._reset_state()  # it follows the previous case's data loader until that is collected
+        start = time.process_time()
         try:
             check(folder=folder / name, **options)
             if size > 1:
@@ -92,6 +95,7 @@ def run_rank(index, size, folder, cases):
             outcome.write_text(traceback.format_exc())
             return
         outcome.write_text("passed")
+        (folder / f"{name}.{index}.seconds").write_text(str(time.process_time() - start))
 
 
 def run_cases(size, folder, cases):
@@ -146,12 +150,18 @@ def outcomes(request, tmp_path_factory):
     return folder
 
 
-def assert_passed(outcomes, name):
+def assert_passed(outcomes, name, record_property):
     files = [outcomes / f"{name}.{index}" for index in range(max(WORLD_SIZES))]
     texts = {index: file.read_text() for index, file in enumerate(files) if file.exists()}
     assert texts, f"there is no such case; rewrite {NAMES_FILE.name}"
     if failures := [f"--- rank {index}\n{text}" for index, text in texts.items() if text != "passed"]:
         pytest.fail("\n".join(failures), pytrace=False)
+    record_property(OWN_SECONDS, sum(float((outcomes / f"{name}.{index}.seconds").read_text()) for index in texts))
+
+
+def mark_by_check(names):
+    """Return the parameters for the cases `names`, so that a selection treats each check as a test function."""
+    return [pytest.param(name, marks=pytest.mark.counts_as(name.partition(",")[0])) for name in names]
 
 
 def test_the_file_of_names_lists_every_case(outcomes):
@@ -160,13 +170,13 @@ def test_the_file_of_names_lists_every_case(outcomes):
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name.startswith(QUICK_CHECKS)])
-def test_quick_case(outcomes, name):
-    assert_passed(outcomes, name)
+def test_quick_case(outcomes, name, record_property):
+    assert_passed(outcomes, name, record_property)
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if can_run(name) and not name.startswith(QUICK_CHECKS)])
-def test_case(outcomes, name):
-    assert_passed(outcomes, name)
+@pytest.mark.parametrize("name", mark_by_check(x for x in NAMES if can_run(x) and not x.startswith(QUICK_CHECKS)))
+def test_case(outcomes, name, record_property):
+    assert_passed(outcomes, name, record_property)
 
 
 if __name__ == "__main__":

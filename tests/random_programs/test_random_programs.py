@@ -1,4 +1,4 @@
-"""Run the random programs of fixed seeds. `make test` runs one seed, CI four, and `make test-all` ten more."""
+"""Run the random programs of fixed seeds."""
 
 import pytest
 

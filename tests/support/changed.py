@@ -30,6 +30,8 @@ OWN_TARGETS = {
     "tests/triton_kernels": "test-triton test-machine-code",
 }
 """The folders that need another environment, and the targets that run them."""
+RECENT_COMMITS = 10
+"""`pytest --ci` runs further cases for the files of so many commits."""
 
 
 def list_changed_files(base, root=ROOT):
@@ -45,6 +47,21 @@ def list_changed_files(base, root=ROOT):
     names = git("diff", "-z", "--name-only", "--no-renames", start)
     names += git("ls-files", "-z", "--others", "--exclude-standard")
     return sorted(filter(None, names.split("\0")))
+
+
+def list_recent_tests(root=ROOT):
+    """Return the test files and folders under tests/ that belong to the last commits; none without a history.
+
+    Uncommitted changes do not count, so that a commit always gets the same cases.
+    """
+    if not (root / ".git").exists():
+        return set()
+    # The first commit of a history, also of a shallow one, would list every file.
+    command = ["git", "-c", "log.showRoot=false", "log", f"-{RECENT_COMMITS}", "-z", "--name-only", "--format="]
+    names = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False).stdout.split("\0")
+    names = set(filter(None, names))
+    paths = {*filter(is_test, names), *filter(None, map(find_folder, names))}
+    return {path.removeprefix("tests/") for path in paths}
 
 
 def is_test(name):

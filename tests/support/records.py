@@ -1,12 +1,11 @@
 """The record that `.ci/run` keeps of its tests, to list the slowest ones and to leave out those that have passed.
 
-``pytest --record=FILE`` appends a line for each test: seconds, outcome and id, separated by tabs. A stale id of
-slow_cases.json gets a line with the outcome "stale".
+``pytest --record=FILE`` appends a line for each test: seconds, outcome and id, separated by tabs.
 """
 
 from collections import Counter
 
-from tests.support import quick, slow_cases
+from tests.support import selection
 
 
 def list_lines(reports):
@@ -17,8 +16,7 @@ def list_lines(reports):
         seconds[report.nodeid] += report.duration
     outcomes = {report.nodeid: "passed" for report in phases if report.when == "call"}
     outcomes |= {report.nodeid: report.outcome for report in phases if not report.passed}
-    lines = [f"{seconds[nodeid]:.2f}\t{outcome}\t{nodeid}\n" for nodeid, outcome in outcomes.items()]
-    return lines + [f"0\tstale\t{nodeid}\n" for nodeid in slow_cases.list_stale_ids(reports)]
+    return [f"{seconds[nodeid]:.2f}\t{outcome}\t{nodeid}\n" for nodeid, outcome in outcomes.items()]
 
 
 def append_reports(path, reports):
@@ -33,5 +31,4 @@ def find_repeated(items, path):
     """
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
     passed = {nodeid for _, outcome, nodeid in (line.split("\t") for line in lines) if outcome == "passed"}
-    needed = {*quick.select_tests(items, quick.OLDEST), *filter(slow_cases.carries_finding, items)}
-    return {item for item in items if item.nodeid in passed} - needed
+    return {item for item in items if item.nodeid in passed} - set(selection.select_tests(items, selection.OLDEST, {}))

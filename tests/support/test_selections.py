@@ -1,84 +1,167 @@
-"""Test the selection of test cases: the ``--quick`` subset, the ``--ci`` subset, and pairwise combinations."""
+"""Test the selection of test cases by their recorded seconds, the renewal of those, and pairwise combinations."""
 
 import itertools
+import json
 import math
 import re
+import subprocess
+import sys
 
 import pytest
 
-from tests import conftest
 from tests.foundation.state.fixtures import write_runs
-from tests.support import quick, records, slow_cases
+from tests.support import changed, records, required, seconds, selection
 from tests.support.combinations import cover_pairs
 from tests.support.pages import DOCS, ROOT
+from tests.support.selection import Selection, select_tests
+from tests.support.stopwatch import read_cpu_seconds
 
 
-def test_every_entry_of_the_selections_exists():
-    for entry in itertools.chain(quick.CASES, quick.OLDEST, slow_cases.NEVER_THINNED, *slow_cases.SECTIONS.values()):
-        name, _, function = entry.partition("::")
-        path = ROOT / "tests" / name
-        assert path.exists(), entry
-        assert not function or f"\ndef {function}(" in path.read_text(encoding="utf-8"), entry
+def test_every_required_test_exists():
+    for entry in required.IN_CI | required.ON_STANDINS | required.ON_OLDEST_TORCH:
+        file, _, function = entry.partition("::")
+        assert (ROOT / "tests" / file).exists(), entry
+        assert not function or function in seconds.list_functions(file), entry
 
 
 def test_quick_tests_cover_every_documented_invariant():
     section = (DOCS / "design.md").read_text(encoding="utf-8").partition("## Laws")[2]
-    assert list(quick.LAWS) == [int(number) for number in re.findall(r"^(\d+)\. \*\*", section, re.MULTILINE)]
+    assert list(required.LAWS) == [int(number) for number in re.findall(r"^(\d+)\. \*\*", section, re.MULTILINE)]
 
 
 def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
     runs = write_runs.list_saved_runs("attach", "rounds", "pickle")
-    sample = quick.sample_evenly(
-        runs,
-        quick.count_cases(
-            "foundation/state/test_run_formats.py::test_saved_runs_of_every_format_resume_with_the_recorded_weights"
-        ),
-    )
+    name = "foundation/state/test_run_formats.py::test_saved_runs_of_every_format_resume_with_the_recorded_weights"
+    sample = selection.spread_cases(runs)[: selection.count_required(name, selection.QUICK)]
     assert {run.partition("/")[0] for run in sample} == {run.partition("/")[0] for run in runs}
 
 
-def test_ci_runs_all_cases_of_stored_formats_pages_and_bounds_on_calls():
-    for entries in slow_cases.SECTIONS.values():
-        assert [name for name in entries if name.startswith(slow_cases.NEVER_THINNED)] == []
-        assert [name for name in slow_cases.NEVER_THINNED if name.partition("::")[0] in entries] == []
+SAMPLE_TESTS = """
+import pytest
+from tests.support.ranks import on_ranks
 
+@pytest.mark.parametrize("case", range(16))
+def test_many(case): ...
 
-SLOW = "support/test_selections.py::test_slow"
+def test_one(): ...
+
+@on_ranks(2, 1, 1, 1)
+def test_sized(rank, n): ...
+
+@pytest.mark.parametrize("case", [pytest.param(x, marks=pytest.mark.counts_as(x[0])) for x in ("a1", "a2", "b1")])
+def test_checks(case): ...
+"""
+FILE = "folder/test_sample.py"
+PLAIN = Selection(limit=2.0, allowance=1.0, required={})
 
 
 @pytest.fixture
-def collected(request):
-    """Return pytest's items for a function with three cases, and for a function with one."""
-    names = ["test_slow[a]", "test_slow[b]", "test_slow[c]", "test_new"]
-    return [pytest.Function.from_parent(request.node.parent, name=name, callobj=lambda: None) for name in names]
+def collected(request, tmp_path):
+    path = tmp_path / f"sample_{tmp_path.name}.py"  # Python would reuse a module of the same name
+    path.write_text(SAMPLE_TESTS, encoding="utf-8")
+    return pytest.Module.from_parent(request.session, path=path, nodeid=f"tests/{FILE}").collect()
+
+
+def list_selected(items, chosen=PLAIN, changed_tests=(), **entries):
+    """Return the names of the selected cases, if all functions but those in `entries` are too slow."""
+    table = dict.fromkeys(selection.group_by_function(items), 1000.0)
+    table |= {f"{FILE}::{name}": value for name, value in entries.items()}
+    table = {name: value for name, value in table.items() if value is not None}
+    return [item.name for item in select_tests(items, chosen, table, changed_tests)]
 
 
 @pytest.mark.parametrize(
-    ("entry", "expected", "stale"),
-    [(["b"], "ac", ""), (["c", "z", "a"], "b", "z"), ("all", "", "")],
-    ids=["current", "case removed", "whole function"],
+    ("recorded", "expected"), [(0.25, range(16)), (1.3, [4, 8, 12]), (2.0, [4, 8]), (2.1, []), (None, range(16))]
 )
-def test_ci_leaves_out_only_the_listed_cases_and_reports_stale_ids(collected, entry, expected, stale):
-    selected = slow_cases.thin_cases(collected, {SLOW: entry})
-    assert [item.name for item in selected] == [*(f"test_slow[{case}]" for case in expected), "test_new"]
-    assert slow_cases.list_stale_ids(selected) == [f"tests/{SLOW}[{case}]" for case in stale]
-    assert not any(slow_cases.REJECTION in item.stash for item in selected)
+def test_a_function_runs_evenly_spaced_cases_within_its_allowance_and_all_without_an_entry(
+    collected, recorded, expected
+):
+    assert list_selected(collected, test_many=recorded) == [f"test_many[{case}]" for case in expected]
 
 
-def test_ci_leaves_out_a_whole_file(collected):
-    assert slow_cases.thin_cases(collected, {"support/test_selections.py": "all"}) == []
+def test_a_function_within_the_limit_keeps_a_case_that_sends_something(collected):
+    assert list_selected(collected, test_sized=2.0, test_one=2.0) == ["test_one", "test_sized[2]"]
 
 
-def test_ci_fails_an_entry_that_lists_every_case(collected):
-    first, _ = slow_cases.thin_cases(collected, {SLOW: ["a", "b", "c"]})
-    with pytest.raises(pytest.fail.Exception, match="lists every case"):
-        conftest.pytest_runtest_setup(first)
+def test_marked_cases_are_selected_like_a_function(collected):
+    assert list_selected(collected, **{"test_checks[a]": 2.0}) == ["test_checks[a2]"]
+
+
+@pytest.mark.parametrize(("entry", "count"), [("folder", 5), (FILE, 5), (f"{FILE}::test_one", 1), ("fold", 0)])
+def test_required_tests_run_whatever_they_cost(collected, entry, count):
+    assert len(list_selected(collected, PLAIN._replace(required={entry: 1}))) == count
+
+
+@pytest.mark.parametrize("changed_test", ["folder", FILE])
+def test_slow_cases_of_a_changed_folder_run_within_the_extra_seconds(collected, changed_test):
+    slow = selection.EXTRA_SECONDS / 4
+    entries = {"test_many": slow, "test_one": 1.5 * slow}
+    assert list_selected(collected, PLAIN, {changed_test}, **entries) == ["test_many[4]", "test_many[8]", "test_one"]
+    assert list_selected(collected, PLAIN, {"other"}, **entries) == []
+
+
+def test_a_file_is_imported_only_if_it_has_a_cheap_or_a_new_test():
+    file = "support/test_runners.py"
+    first, *others = (f"{file}::{name}" for name in seconds.list_functions(file))
+    table = dict.fromkeys(others, 3.0)
+    assert not selection.needs_file(file, PLAIN, table | {first: 3.0})
+    assert selection.needs_file(file, PLAIN, table | {first: 1.0})
+    assert selection.needs_file(file, PLAIN, table)
+
+
+def test_the_changed_folders_are_those_of_the_last_commits_alone(tmp_path, monkeypatch):
+    def commit(name):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name, encoding="utf-8")
+        for command in (["add", name], ["commit", "--no-gpg-sign", "-m", name]):
+            git = ["git", "-c", "user.name=tests", "-c", "user.email=tests@localhost", *command]
+            subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
+
+    monkeypatch.setattr(changed, "RECENT_COMMITS", 2)
+    assert changed.list_recent_tests(tmp_path) == set()
+    subprocess.run(["git", "init"], cwd=tmp_path, check=True, capture_output=True)
+    commit("ptcollect/reducers/ring.py")
+    assert changed.list_recent_tests(tmp_path) == set()
+    for name in ("ptcollect/kernels/pool.py", "ptcollect/codecs/bits.py", "tests/laws/test_laws.py"):
+        commit(name)
+    (tmp_path / "ptcollect/reducers/ring.py").write_text("uncommitted", encoding="utf-8")
+    assert changed.list_recent_tests(tmp_path) == {"codecs", "laws", "laws/test_laws.py"}
+
+
+# Renewing the table.
+
+
+def test_a_renewal_keeps_what_it_has_not_measured_and_drops_what_no_longer_exists(tmp_path):
+    file, path = "support/test_runners.py", tmp_path / "seconds.json"
+    first, second, third = seconds.list_functions(file)[:3]
+    table = {"cpu": {file: {first: 1, second: 2, "test_gone": 3}, "test_gone.py": {first: 4}}, "stand-ins": {"a": {}}}
+    path.write_text(json.dumps(table), encoding="utf-8")
+    seconds.renew_seconds("cpu", {f"{file}::{first}": 0.504, f"{file}::{third}[a]": 0.0}, path)
+    expected = table | {"cpu": {file: {first: 0.5, second: 2, f"{third}[a]": 0.01}}}
+    assert json.loads(path.read_text(encoding="utf-8")) == expected
+
+
+def test_only_many_functions_show_that_the_machine_is_slower():
+    recorded = {str(index): 1.0 + index for index in range(60)}
+    measured = {name: 4 * value for name, value in recorded.items()} | {"0": 0.3}
+    assert seconds.find_scale(recorded, measured) == 0.25
+    assert seconds.find_scale(recorded, {"0": 0.3}) == 1
+
+
+def test_the_stopwatch_counts_the_work_of_a_child_process():
+    start = read_cpu_seconds()
+    program = "import time\nwhile time.process_time() < 0.1: pass"
+    subprocess.run([sys.executable, "-S", "-c", program], check=True)
+    assert read_cpu_seconds() - start >= 0.07  # the kernel counts in ticks
+
+
+# The record of a run of CI.
 
 
 def record_outcomes(path, outcomes):
     """Record tests, given the outcomes of the setup, the call and the teardown of each item."""
     reports = [
-        pytest.TestReport(item.nodeid, item.location, {}, outcome, None, phase, duration=0.5)
+        pytest.TestReport(item.nodeid, ("", 0, ""), {}, outcome, None, phase, duration=0.5)
         for item, phases in outcomes.items()
         for phase, outcome in zip(("setup", "call", "teardown"), phases.split(), strict=False)
     ]
@@ -89,54 +172,15 @@ def test_a_case_is_not_repeated_only_if_all_its_phases_have_passed(collected, tm
     path = tmp_path / "quick.tsv"
     assert records.find_repeated(collected, path) == set()
     outcomes = ["passed passed passed", "passed skipped passed", "passed passed failed", "passed"]
-    record_outcomes(path, dict(zip(collected, outcomes, strict=True)))
+    record_outcomes(path, dict(zip(collected[:4], outcomes, strict=True)))
     assert records.find_repeated(collected, path) == {collected[0]}
-    assert path.read_text(encoding="utf-8").startswith(f"1.50\tpassed\ttests/{SLOW}[a]\n")
+    assert path.read_text(encoding="utf-8").startswith(f"1.50\tpassed\ttests/{FILE}::test_many[0]\n")
 
 
 def test_the_cases_that_depend_most_on_torchs_release_are_repeated(collected, tmp_path, monkeypatch):
-    monkeypatch.setattr(quick, "OLDEST", {SLOW: quick.ALL})
+    monkeypatch.setattr(selection, "OLDEST", selection.OLDEST._replace(required={f"{FILE}::test_many": required.ALL}))
     record_outcomes(tmp_path / "quick.tsv", dict.fromkeys(collected, "passed passed passed"))
-    assert records.find_repeated(collected, tmp_path / "quick.tsv") == {collected[-1]}
-
-
-@pytest.mark.parametrize("entry", [["z"], ["a", "b", "c"]], ids=["stale id", "rejected"])
-def test_a_case_that_reports_a_fault_of_its_entry_is_repeated(collected, tmp_path, entry):
-    record_outcomes(tmp_path / "quick.tsv", dict.fromkeys(collected, "passed passed passed"))
-    first, *others = slow_cases.thin_cases(collected, {SLOW: entry})
-    assert records.find_repeated([first, *others], tmp_path / "quick.tsv") == set(others)
-
-
-SIZED_TESTS = """
-import pytest
-from tests.support.ranks import on_ranks
-
-@pytest.mark.parametrize(("name", "n"), [("a", 1), ("b", 3)])
-def test_rejected(name, n): ...
-
-@on_ranks(1, 2)
-def test_rejected_on_ranks(rank, n): ...
-
-@pytest.mark.parametrize("world", [1, 2, 3])
-def test_keeps_several_ranks(world): ...
-
-@pytest.mark.parametrize(("n", "name"), [(1, "a"), (1, "b")])
-def test_has_only_one_rank(n, name): ...
-
-@pytest.mark.parametrize("leaves", [1, 2])
-def test_has_no_world_size(leaves): ...
-"""
-
-
-def test_ci_fails_an_entry_that_keeps_only_world_size_1(request, tmp_path):
-    path = tmp_path / "sized_tests.py"
-    path.write_text(SIZED_TESTS, encoding="utf-8")
-    items = pytest.Module.from_parent(request.session, path=path, nodeid=path.name).collect()
-    entries = {name: [cases[-1].callspec.id] for name, cases in quick.group_by_function(items).items()}
-    rejected = [item for item in slow_cases.thin_cases(items, entries) if slow_cases.REJECTION in item.stash]
-    assert [item.name for item in rejected] == ["test_rejected[a-1]", "test_rejected_on_ranks[1]"]
-    with pytest.raises(pytest.fail.Exception, match=r"only world size 1.*test_rejected\[b-3\]"):
-        conftest.pytest_runtest_setup(rejected[0])
+    assert records.find_repeated(collected, tmp_path / "quick.tsv") == set(collected[16:])
 
 
 def test_the_workflow_runs_every_part_of_the_full_check():

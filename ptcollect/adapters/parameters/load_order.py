@@ -30,7 +30,6 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.checksums import compute_ordered_checksum, has_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.modules import list_own_tensors
-from ptcollect.foundation.leaves.traced import find_storage
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.methods import wrap_method
@@ -140,8 +139,8 @@ class RestoredReplica:
 
     def release(self, tensors: Iterable[Tensor]) -> None:
         """Stop if `tensors`, which the loop is about to write on purpose, include one of the model's."""
-        storages = {find_storage(local(tensor)) for tensor in self._tensors.values()}  # a state dict holds aliases
-        if any(find_storage(local(tensor)) in storages for tensor in tensors if has_checksum(tensor)):
+        storages = set(map(_get_storage, self._tensors.values()))  # a state dict holds aliases
+        if not storages.isdisjoint(map(_get_storage, filter(has_checksum, tensors))):
             self.stop()
 
     def stop(self) -> None:
@@ -230,10 +229,15 @@ class RestoredReplica:
             )
 
 
+def _get_storage(tensor: Tensor) -> torch.UntypedStorage:
+    """Return the storage of this rank's part of `tensor`. Its address would not serve, as a lazy device has none."""
+    return local(tensor).untyped_storage()
+
+
 def _separate_value(value: Tensor, tensor: Tensor) -> Tensor:
     """Return this rank's part of `value`, copied if writing into `tensor` could change it."""
     value = local(value).detach()
-    return value.to("cpu", copy=True) if find_storage(value) == find_storage(local(tensor)) else value
+    return value.to("cpu", copy=True) if _get_storage(value) is _get_storage(tensor) else value
 
 
 def _name_moments(optimizer: Any, index: int) -> Leaves:

@@ -1,0 +1,35 @@
+# Records which steps of `.ci/run` or `make test-all` have passed, so that an interrupted run can go on. POSIX sh.
+
+# Prints a checksum of the commit and of all changes to it, or nothing outside a git checkout.
+describe_tree() {
+  git rev-parse --verify --quiet HEAD > /dev/null 2>&1 || return 0
+  {
+    git rev-parse HEAD
+    git diff --binary HEAD
+    git ls-files --others --exclude-standard
+    git ls-files --others --exclude-standard | git hash-object --stdin-paths
+  } | cksum
+}
+
+# Starts a new record in the folder $1. If $2 is not empty, it continues the one there, or exits if it cannot.
+begin_steps() {
+  steps_folder=$1
+  tree=$(describe_tree)
+  if [ -z "$2" ]; then
+    rm -rf "$steps_folder"
+    mkdir -p "$steps_folder"
+    echo "$tree" > "$steps_folder/tree"
+    : > "$steps_folder/passed"
+  elif [ -z "$tree" ] || [ "$tree" != "$(cat "$steps_folder/tree" 2> /dev/null)" ]; then
+    echo "Cannot resume: $steps_folder has no run of this tree. Start a new run." >&2
+    exit 2
+  fi
+}
+
+has_passed() {
+  grep -Fqx -e "$1" "$steps_folder/passed"
+}
+
+note_passed() {
+  echo "$1" >> "$steps_folder/passed"
+}
