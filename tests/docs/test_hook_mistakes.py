@@ -106,7 +106,7 @@ averaged.append(buffer)
 """
 
 
-@functools.cache
+@pytest.fixture(scope="module")
 def outcomes() -> dict[str, Outcome]:
     return run(cases(), bound=100)
 
@@ -143,49 +143,49 @@ def matches(shown: str, got: str) -> bool:
         ("8", 8, 0),
     ],
 )
-def test_a_faulty_snippet_gives_the_documented_output(name: str, number: int, block: int):
-    shown, got = get_section(number).outcomes[block], "\n".join(format_outcome(outcomes()[name]))
+def test_a_faulty_snippet_gives_the_documented_output(outcomes, name: str, number: int, block: int):
+    shown, got = get_section(number).outcomes[block], "\n".join(format_outcome(outcomes[name]))
     assert matches(shown.rstrip("\n"), got), f"the page shows\n{shown}\nand this happened\n{got}"
 
 
 @pytest.mark.parametrize(("name", "number", "block"), [("8, three ranks", 8, 1), ("9", 9, 0)])
-def test_a_deadlocking_snippet_raises_at_the_timeout(name: str, number: int, block: int):
-    (ranks,) = outcomes()[name].values()
+def test_a_deadlocking_snippet_raises_at_the_timeout(outcomes, name: str, number: int, block: int):
+    (ranks,) = outcomes[name].values()
     assert all(result.startswith("RuntimeError: ") for result in ranks), ranks
     # The first rank whose wait ends closes its connections, so the others may see that instead.
     assert any(matches(get_section(number).outcomes[block].strip(), result) for result in ranks), ranks
 
 
 @pytest.mark.parametrize("number", range(1, 10))
-def test_a_corrected_snippet_returns_the_mean(number: int):
-    outcome = outcomes()[f"{number}, right"]
+def test_a_corrected_snippet_returns_the_mean(outcomes, number: int):
+    outcome = outcomes[f"{number}, right"]
     assert len(outcome) == (3 if number in HOOKS else 1)
     for ranks in outcome.values():
         assert ranks == ["5.5 5.5 5.5 5.5"] * 2
 
 
-def test_all_to_all_avg_returns_the_mean_on_three_ranks():
-    assert format_outcome(outcomes()["8, right on three ranks"]) == ["every rank: 37 37 37 37"]
+def test_all_to_all_avg_returns_the_mean_on_three_ranks(outcomes):
+    assert format_outcome(outcomes["8, right on three ranks"]) == ["every rank: 37 37 37 37"]
 
 
-def test_the_faulty_ring_returns_an_input_instead_of_the_mean():
-    (ranks,) = outcomes()["7"].values()
+def test_the_faulty_ring_returns_an_input_instead_of_the_mean(outcomes):
+    (ranks,) = outcomes["7"].values()
     for result in ranks:
         numbers = re.split(r"[ |]", result)
         assert len(numbers) >= 4
         assert set(numbers) <= {"1", "10"}, "which one is a race, but it is never 5.5"
 
 
-def test_variants_of_the_faulty_snippets_fail_as_documented():
+def test_variants_of_the_faulty_snippets_fail_as_documented(outcomes):
     annotated, by_keyword, reset, one_gradient = (
-        format_outcome(outcomes()[name]) for name in ("2, annotated", "3, by keyword", "5, reset", "6, one gradient")
+        format_outcome(outcomes[name]) for name in ("2, annotated", "3, by keyword", "5, reset", "6, one gradient")
     )
     assert len(annotated) == 1
     assert "ValueError: Communication hook: return annotation should be torch.futures.Future" in annotated[0]
     assert matches("every rank: TypeError: ... missing 1 required positional argument: 'state'", by_keyword[0])
     assert reset == ["step 1, every rank: still waiting"]
     assert one_gradient == ["every rank: IndexError: list index out of range"]
-    assert format_outcome(outcomes()["9, a receive outstanding"])[0] == "rank 0: 0 1"
+    assert format_outcome(outcomes["9, a receive outstanding"])[0] == "rank 0: 0 1"
 
 
 def test_torchs_fp16_hook_exists_and_process_group_timeouts_are_as_documented():

@@ -7,10 +7,11 @@ import pytest
 from tests.elastic.cluster import Cluster
 from tests.support.platforms import require_torchft
 
+os.environ.setdefault("RUST_LOG", "error")  # torchft reads it once, and its threads log past pytest's capture
+
 
 @pytest.fixture
 def cluster():
-    os.environ.setdefault("RUST_LOG", "error")
     server = require_torchft().LighthouseServer(
         "127.0.0.1:0", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=1000, quorum_tick_ms=20
     )

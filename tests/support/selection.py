@@ -24,9 +24,10 @@ class Selection(NamedTuple):
     allowance: float
     required: dict
     runs_new_tests: bool = True
+    runs_shared_work: bool = True
 
 
-QUICK = Selection(0.25, 0.08, required.IN_MAKE_TEST)
+QUICK = Selection(0.25, 0.04, required.IN_MAKE_TEST, runs_shared_work=False)
 CI = Selection(3.0, 0.4, required.IN_CI)
 CI_ON_STANDINS = Selection(8.0, 2.0, required.ON_STANDINS)
 """Nearly every case there starts CUDA on several ranks, and no cheaper test finds a race between streams."""
@@ -64,6 +65,12 @@ def spread_cases(cases):
     return sorted((cases[index] for index in indices), key=lambda case: read_world_size(case) == 1)
 
 
+def shares_work(case):
+    """Return whether a collected `case` uses a fixture of its whole file. The table charges only its first user."""
+    fixtures = [definitions[-1] for definitions in case._fixtureinfo.name2fixturedefs.values()]
+    return any(each.scope == "module" and each.func.__module__ != "tests.conftest" for each in fixtures)
+
+
 def count_required(name, selection):
     """Return how many cases of the function `name` the `selection` requires."""
     prefixes = {entry: (f"{entry}/", f"{entry}::", f"{entry}[") for entry in selection.required}
@@ -97,6 +104,8 @@ def select_tests(items, selection, table, changed=()):
     for name, cases in group_by_function(items).items():
         cases = spread_cases(cases)
         count = count_cases(name, len(cases), selection, table)
+        if name in table and not selection.runs_shared_work and shares_work(cases[0]):
+            count = count_required(name, selection)
         selected.update(cases[:count])
         left_out[name] = list(enumerate(cases))[count:]
     selected.update(select_extra_cases(left_out, table, changed))

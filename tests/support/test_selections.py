@@ -43,7 +43,10 @@ from tests.support.ranks import on_ranks
 @pytest.mark.parametrize("case", range(16))
 def test_many(case): ...
 
-def test_one(): ...
+@pytest.fixture(scope="module")
+def trained(): ...
+
+def test_one(trained): ...
 
 @on_ranks(2, 1, 1, 1)
 def test_sized(rank, n): ...
@@ -81,6 +84,11 @@ def test_a_function_runs_evenly_spaced_cases_within_its_allowance_and_all_withou
 
 def test_a_function_within_the_limit_keeps_a_case_that_sends_something(collected):
     assert list_selected(collected, test_sized=2.0, test_one=2.0) == ["test_one", "test_sized[2]"]
+
+
+def test_a_cheap_user_of_a_fixture_for_the_whole_file_can_be_left_out(collected):
+    entries = {"test_one": 0.01, "test_sized": 2.0}
+    assert list_selected(collected, PLAIN._replace(runs_shared_work=False), **entries) == ["test_sized[2]"]
 
 
 def test_marked_cases_are_selected_like_a_function(collected):

@@ -63,6 +63,7 @@ def test_the_exit_of_a_forked_child_keeps_the_parents_connections_working(rank: 
 
 @on_ranks(2)
 def test_garbage_collection_in_a_forked_child_does_not_hang_on_a_destroyed_group(rank: int, n: int):
+    assert_group_averages(n)  # ptcollect prepares for forks at its first call
     gc.disable()
     cycle: list[Any] = [new_group()]
     dist.all_reduce(torch.ones(1), group=cycle[0])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import io
 import re
 import tempfile
@@ -156,8 +155,8 @@ def take_next_step(rank: int, states: dict[str, Any]) -> dict[str, Any]:
     return {name: SAVED[name].update(gradients(rank, state["step"]), state) for name, state in states.items()}
 
 
-@functools.cache
-def run_with_restarts() -> dict[int, list[Any]]:
+@pytest.fixture(scope="module")
+def restarts() -> dict[int, list[Any]]:
     """Train four steps on 3 ranks, then resume three times, on 3, 2 and 3 ranks, for one step each.
 
     Return each launch's results by rank, under the keys 4 to 7.
@@ -172,10 +171,10 @@ def run_with_restarts() -> dict[int, list[Any]]:
 
 @pytest.mark.timeout(900)  # of four launches
 @pytest.mark.parametrize("way", ["a file of each", "together", "one file"])
-def test_resuming_in_new_processes_matches_uninterrupted_training(way):
-    for rank, (uninterrupted, restarted) in enumerate(zip(run_with_restarts()[4], run_with_restarts()[5], strict=True)):
+def test_resuming_in_new_processes_matches_uninterrupted_training(restarts, way):
+    for rank, (uninterrupted, restarted) in enumerate(zip(restarts[4], restarts[5], strict=True)):
         assert same_data(restarted[way], uninterrupted), f"rank {rank}"
-    rank_residuals = [dict(residuals(result["trained"][1])) for result in run_with_restarts()[4]]
+    rank_residuals = [dict(residuals(result["trained"][1])) for result in restarts[4]]
     assert all(not same_data(rank_residuals[r], rank_residuals[s]) for r in range(3) for s in range(r)), (
         "a copy would do as well"
     )
@@ -184,12 +183,12 @@ def test_resuming_in_new_processes_matches_uninterrupted_training(way):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("way", ["together", "one file"])
 @pytest.mark.parametrize("step", [6, 7])
-def test_the_mean_residual_is_preserved_at_a_smaller_or_larger_world_size(step, way):
+def test_the_mean_residual_is_preserved_at_a_smaller_or_larger_world_size(restarts, step, way):
     """Check that resuming at another world size preserves the mean of the ranks' error-feedback residuals.
 
     The mean is the quantity to preserve because the pipeline averages the gradients.
     """
-    before, after = run_with_restarts()[step - 1], run_with_restarts()[step]
+    before, after = restarts[step - 1], restarts[step]
     before = [ranks.get("together", ranks) for ranks in before]
     after = [ranks[way] for ranks in after]
 
