@@ -35,7 +35,7 @@ WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
 NAMES_FILE = Path(__file__).with_name("case_names.txt")
 NAMES = NAMES_FILE.read_text(encoding="utf-8").splitlines()
-QUICK_CHECKS = ("common.dense_equals_plain_ddp,", "common.checkpoints_of_every_release_continue,")
+QUICK_CHECK = "common.dense_equals_plain_ddp,"
 SELECTED, FOUND = "selected.txt", "found.txt"
 """The files in which the subprocess gets the names of the cases to run, and returns those of all cases."""
 
@@ -169,12 +169,12 @@ def test_the_file_of_names_lists_every_case(outcomes):
     assert sorted(found) == sorted(NAMES), f"run python -m {__name__}"
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name.startswith(QUICK_CHECKS)])
+@pytest.mark.parametrize("name", [name for name in NAMES if name.startswith(QUICK_CHECK)])
 def test_quick_case(outcomes, name, record_property):
     assert_passed(outcomes, name, record_property)
 
 
-@pytest.mark.parametrize("name", mark_by_check(x for x in NAMES if can_run(x) and not x.startswith(QUICK_CHECKS)))
+@pytest.mark.parametrize("name", mark_by_check(x for x in NAMES if can_run(x) and not x.startswith(QUICK_CHECK)))
 def test_case(outcomes, name, record_property):
     assert_passed(outcomes, name, record_property)
 

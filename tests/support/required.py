@@ -28,9 +28,11 @@ LAWS = {
 FORMATS = {
     "foundation/state/test_formats.py": 12,
     "foundation/state/test_run_formats.py": 12,
-    "foundation/state/test_sharded_formats.py::test_saved_fsdp_and_hsdp_residuals_are_fully_applied_after_loading": 3,
-    "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format": ALL,
+    "foundation/state/test_sharded_formats.py::test_saved_fsdp_and_hsdp_residuals_are_fully_applied_after_loading": 1,
+    "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format": 1,
 }
+
+FRAMEWORK_FORMATS = "integrations/test_frameworks.py::test_case[common.checkpoints_of_every_release_continue]"
 
 ON_REAL_RANKS = {
     # The three uses.
@@ -57,6 +59,10 @@ NEVER_THINNED = (
     "foundation/state/test_sharded_formats.py",
     "foundation/state/test_slices.py::test_diloco_with_shard_is_sliced_and_loads_the_whole_state_that_0_7_saved",
     "foundation/state/test_slices.py::test_resuming_is_bitwise_exact",
+    "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format",
+    FRAMEWORK_FORMATS,
+    # Each warning's closest right program.
+    "laws/test_right_programs.py",
     # The bounds on counts of calls.
     "adapters/test_existing_jobs.py::test_other_all_reduces_do_not_warn_and_are_examined_at_most_once",
     (
@@ -105,6 +111,7 @@ ON_OLDEST_TORCH = dict.fromkeys(LAWS.values(), 3) | {
     "gpu/test_callbacks.py": 1,
     "integrations/test_frameworks.py::test_quick_case": ALL,
     "integrations/test_frameworks.py::test_the_file_of_names_lists_every_case": 1,
+    FRAMEWORK_FORMATS: ALL,
     "engine/functional/test_all_gather.py": 1,
     "engine/distributed/test_private_group.py": 1,
     "engine/distributed/test_transports.py": 1,

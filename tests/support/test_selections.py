@@ -21,7 +21,7 @@ def test_every_required_test_exists():
     for entry in required.IN_CI | required.ON_STANDINS | required.ON_OLDEST_TORCH:
         file, _, function = entry.partition("::")
         assert (ROOT / "tests" / file).exists(), entry
-        assert not function or function in seconds.list_functions(file), entry
+        assert not function or function.partition("[")[0] in seconds.list_functions(file), entry
 
 
 def test_quick_tests_cover_every_documented_invariant():
