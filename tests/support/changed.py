@@ -56,11 +56,18 @@ def list_recent_tests(root=ROOT):
     """
     if not (root / ".git").exists():
         return set()
-    # The first commit of a history, also of a shallow one, would list every file.
-    command = ["git", "-c", "log.showRoot=false", "log", f"-{RECENT_COMMITS}", "-z", "--name-only", "--format="]
-    names = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False).stdout.split("\0")
-    names = set(filter(None, names))
-    paths = {*filter(is_test, names), *filter(None, map(find_folder, names))}
+    # The first commit of a history, also of a shallow one, would list every file. A merge lists those of its branch.
+    log = ["git", "-c", "log.showRoot=false", "log", f"-{RECENT_COMMITS}", "--first-parent", "-m"]
+    command = [*log, "-z", "--name-only", "--format="]
+    output = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False).stdout
+    paths = set()
+    for name in filter(None, output.split("\0")):
+        if is_test(name):
+            paths.add(name)
+        if folder := find_folder(name):
+            paths.add(folder)
+        elif name.startswith("ptcollect/"):
+            paths.add("tests/package")
     return {path.removeprefix("tests/") for path in paths}
 
 

@@ -46,12 +46,14 @@ ON_REAL_RANKS = {
     "integrations/test_frameworks.py::test_the_file_of_names_lists_every_case": 1,
 }
 
-IN_MAKE_TEST = dict.fromkeys(LAWS.values(), 3) | FORMATS | ON_REAL_RANKS
+IN_MAKE_TEST = dict.fromkeys(LAWS.values(), 3) | FORMATS | ON_REAL_RANKS | {"package/test_pins.py": ALL}
 
 NEVER_THINNED = (
     # The programs that once failed, the pages' code, and the stored formats.
     "adapters/test_lifecycles.py::test_example_program_matches_the_reference",
     "docs/test_code_blocks.py",
+    "docs/test_front_pages.py",
+    "docs/test_quickstart.py",
     "docs/test_pasted_programs.py::test_the_code_of_a_guide_leaves_equal_parameters_on_all_ranks",
     "docs/test_shell_blocks.py",
     "foundation/state/test_formats.py",
@@ -63,6 +65,8 @@ NEVER_THINNED = (
     FRAMEWORK_FORMATS,
     # Each warning's closest right program.
     "laws/test_right_programs.py",
+    # The types that users see.
+    "package/test_typing.py",
     # The bounds on counts of calls.
     "adapters/test_existing_jobs.py::test_other_all_reduces_do_not_warn_and_are_examined_at_most_once",
     (
@@ -77,7 +81,9 @@ NEVER_THINNED = (
 )
 """Each case of these guards something else."""
 
-IN_CI = IN_MAKE_TEST | dict.fromkeys(NEVER_THINNED, ALL)
+RANDOM_PROGRAMS = {"random_programs": 1, "timing/test_interleavings.py": 1}
+
+IN_CI = IN_MAKE_TEST | RANDOM_PROGRAMS | dict.fromkeys(NEVER_THINNED, ALL)
 
 ON_STANDINS = {
     "cuda/test_graphs.py::test_replays_of_a_compressed_step_equal_eager_steps_and_launch_as_much": 1,

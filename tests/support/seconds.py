@@ -26,7 +26,7 @@ def list_functions(file):
     """Return the names of the test functions in the `file` under tests/, without importing it."""
     path = ROOT / "tests" / file
     source = path.read_text(encoding="utf-8") if path.exists() else ""
-    return re.findall(r"^(?:async )?def (test_\w+)", source, re.MULTILINE)
+    return re.findall(r"^ *(?:async )?def (test_\w+)", source, re.MULTILINE)
 
 
 def find_scale(recorded, measured):

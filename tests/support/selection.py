@@ -25,10 +25,12 @@ class Selection(NamedTuple):
     required: dict
     runs_new_tests: bool = True
     runs_shared_work: bool = True
+    required_marker: str = ""
+    """A function with this marker runs at least one case."""
 
 
 QUICK = Selection(0.25, 0.04, required.IN_MAKE_TEST, runs_shared_work=False)
-CI = Selection(3.0, 0.4, required.IN_CI)
+CI = Selection(3.0, 0.4, required.IN_CI, required_marker="emulation")
 CI_ON_STANDINS = Selection(8.0, 2.0, required.ON_STANDINS)
 """Nearly every case there starts CUDA on several ranks, and no cheaper test finds a race between streams."""
 OLDEST = Selection(0.0, 0.0, required.ON_OLDEST_TORCH, runs_new_tests=False)
@@ -106,6 +108,8 @@ def select_tests(items, selection, table, changed=()):
         count = count_cases(name, len(cases), selection, table)
         if name in table and not selection.runs_shared_work and shares_work(cases[0]):
             count = count_required(name, selection)
+        if cases[0].get_closest_marker(selection.required_marker):
+            count = max(count, 1)
         selected.update(cases[:count])
         left_out[name] = list(enumerate(cases))[count:]
     selected.update(select_extra_cases(left_out, table, changed))
@@ -117,10 +121,10 @@ def select_extra_cases(left_out, table, changed):
 
     A changed file comes before a changed folder, a function's first case before its second, and a cheap one first.
     """
-    candidates = []
+    candidates, folders = [], tuple(f"{each}/" for each in changed)
     for name, cases in left_out.items():
         file = name.partition("::")[0]
-        if file in changed or file.rpartition("/")[0] in changed:
+        if file in changed or file.startswith(folders):
             candidates += [(file not in changed, position, table[name], name, case) for position, case in cases]
     seconds_left = EXTRA_SECONDS
     for _, _, seconds, _, case in sorted(candidates):

@@ -5,6 +5,7 @@ function is measured only until its cases have cost more than any selection spen
 """
 
 import math
+import os
 import statistics
 import time
 from collections import Counter, defaultdict
@@ -27,9 +28,8 @@ _MEASURED = "measured"
 
 def read_cpu_seconds():
     """Return the CPU time of this process and of all its descendants, including those that have ended."""
-    own = psutil.Process()
-    seconds = time.process_time() + own.cpu_times().children_user + own.cpu_times().children_system
-    for process in own.children(recursive=True):
+    seconds = time.process_time() + os.times().children_user + os.times().children_system
+    for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             seconds += sum(process.cpu_times()[:4])
     return seconds

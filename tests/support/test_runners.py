@@ -34,6 +34,9 @@ def _mock_make(tmp_path, monkeypatch):
 
 @pytest.fixture
 def _checkout():
+    if not shutil.which("git"):
+        pytest.skip("needs git")
+    Path("dangling link").symlink_to("nothing")
     Path(".gitignore").write_text("/build\n/calls\n", encoding="utf-8")
     for command in ("init", "add .gitignore", "-c user.name=tests -c user.email=tests@localhost commit -m first"):
         assert run("git", *command.split())[0].returncode == 0
@@ -71,7 +74,8 @@ def test_make_test_all_resumes_with_the_steps_that_have_not_passed():
     result, resumed_steps = run(*TEST_ALL, "RESUME=1")
     assert result.returncode == 0, result.stderr
     assert resumed_steps == ["-k test-eager"]
-    assert run(*TEST_ALL)[1] == steps
+    assert run(*TEST_ALL, "RESUME=1", "SELECT=--quick")[0].returncode != 0
+    assert run(*TEST_ALL, "RESUME=0")[1] == steps
 
 
 @pytest.fixture

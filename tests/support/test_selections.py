@@ -4,6 +4,7 @@ import itertools
 import json
 import math
 import re
+import shutil
 import subprocess
 import sys
 
@@ -13,6 +14,7 @@ from tests.foundation.state.fixtures import write_runs
 from tests.support import changed, records, required, seconds, selection
 from tests.support.combinations import cover_pairs
 from tests.support.pages import DOCS, ROOT
+from tests.support.platforms import needs_posix
 from tests.support.selection import Selection, select_tests
 from tests.support.stopwatch import read_cpu_seconds
 
@@ -54,7 +56,7 @@ def test_sized(rank, n): ...
 @pytest.mark.parametrize("case", [pytest.param(x, marks=pytest.mark.counts_as(x[0])) for x in ("a1", "a2", "b1")])
 def test_checks(case): ...
 """
-FILE = "folder/test_sample.py"
+FILE = "folder/inner/test_sample.py"
 PLAIN = Selection(limit=2.0, allowance=1.0, required={})
 
 
@@ -91,6 +93,10 @@ def test_a_cheap_user_of_a_fixture_for_the_whole_file_can_be_left_out(collected)
     assert list_selected(collected, PLAIN._replace(runs_shared_work=False), **entries) == ["test_sized[2]"]
 
 
+def test_a_function_with_the_required_marker_keeps_one_case(collected):
+    assert list_selected(collected, PLAIN._replace(required_marker="on_ranks")) == ["test_sized[2]"]
+
+
 def test_marked_cases_are_selected_like_a_function(collected):
     assert list_selected(collected, **{"test_checks[a]": 2.0}) == ["test_checks[a2]"]
 
@@ -117,23 +123,32 @@ def test_a_file_is_imported_only_if_it_has_a_cheap_or_a_new_test():
     assert selection.needs_file(file, PLAIN, table)
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_the_changed_folders_are_those_of_the_last_commits_alone(tmp_path, monkeypatch):
+    def git(*arguments):
+        settings = "-c", "user.name=tests", "-c", "user.email=tests@localhost", "-c", "commit.gpgSign=false"
+        subprocess.run(["git", *settings, *arguments], cwd=tmp_path, check=True, capture_output=True)
+
     def commit(name):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name, encoding="utf-8")
-        for command in (["add", name], ["commit", "--no-gpg-sign", "-m", name]):
-            git = ["git", "-c", "user.name=tests", "-c", "user.email=tests@localhost", *command]
-            subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
+        git("add", name)
+        git("commit", "-m", name)
 
     monkeypatch.setattr(changed, "RECENT_COMMITS", 2)
     assert changed.list_recent_tests(tmp_path) == set()
-    subprocess.run(["git", "init"], cwd=tmp_path, check=True, capture_output=True)
+    git("init", "--initial-branch=main")
     commit("ptcollect/reducers/ring.py")
     assert changed.list_recent_tests(tmp_path) == set()
+    git("switch", "--create", "feature")
+    commit("ptcollect/errors.py")
+    git("switch", "main")
     for name in ("ptcollect/kernels/pool.py", "ptcollect/codecs/bits.py", "tests/laws/test_laws.py"):
         commit(name)
     (tmp_path / "ptcollect/reducers/ring.py").write_text("uncommitted", encoding="utf-8")
     assert changed.list_recent_tests(tmp_path) == {"codecs", "laws", "laws/test_laws.py"}
+    git("merge", "--no-edit", "feature")
+    assert changed.list_recent_tests(tmp_path) == {"package", "laws", "laws/test_laws.py"}
 
 
 # Renewing the table.
@@ -156,6 +171,7 @@ def test_only_many_functions_show_that_the_machine_is_slower():
     assert seconds.find_scale(recorded, {"0": 0.3}) == 1
 
 
+@needs_posix
 def test_the_stopwatch_counts_the_work_of_a_child_process():
     start = read_cpu_seconds()
     program = "import time\nwhile time.process_time() < 0.1: pass"

@@ -1,7 +1,4 @@
-"""No order of events changes a result, swaps two messages or deadlocks.
-
-`make test` runs one seed, CI four, and `make test-all` ten more.
-"""
+"""No order of events changes a result, swaps two messages or deadlocks."""
 
 import pytest
 
