@@ -30,7 +30,7 @@ def test_the_report_checks_and_predicts_the_readmes_chain_on_triton(tmp_path):
     script.write_text(SCRIPT)
     options = "--parts step --size tiny --tokens 32 --precision fp16 --repetitions 1 --contenders fp16 readme --output"
     process = start(script, "gpu_report", *options.split(), output, NCCL_DEBUG="INFO", STANDIN_DEVICES="2")
-    printed = output_of(process, seconds=300)
+    printed = output_of(process)
     assert process.returncode == 0, printed
     assert "No part failed, and all checks passed." in printed
     assert "The parent has a context: False" in printed

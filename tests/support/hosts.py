@@ -63,7 +63,7 @@ class Hosts:
                 cleanup.callback(process.kill)
             values = {}
             while len(values) < 2:
-                rank, value, failure = results.get(timeout=45)
+                rank, value, failure = results.get(timeout=300)
                 assert not failure, failure
                 values[rank] = value
         return [values[0], values[1]]

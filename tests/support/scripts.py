@@ -18,6 +18,8 @@ from tests.support.ranks import run as run_on_ranks
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
+HANG_SECONDS = 600
+"""On a busy machine, each process of a script can take a quarter of a minute to import torch."""
 
 
 def start(*arguments: str | Path, **environment: str) -> subprocess.Popen[str]:
@@ -36,7 +38,7 @@ def start(*arguments: str | Path, **environment: str) -> subprocess.Popen[str]:
     )
 
 
-def output_of(process: subprocess.Popen[str], seconds: float = 100) -> str:
+def output_of(process: subprocess.Popen[str], seconds: float = HANG_SECONDS) -> str:
     """Wait for `process` and its ranks, and return their output. After `seconds`, kill them and fail the test."""
     try:
         output, _ = process.communicate(timeout=seconds)

@@ -86,7 +86,7 @@ def run_job(task, name, plugins, **options):
         "ACCELERATE_USE_CPU": "true",
     }
     process = start(*torchrun, "-m", "tests.tools.axolotl_job", job, **environment, **OFFLINE)
-    log = output_of(process, seconds=400)
+    log = output_of(process)
     assert process.returncode == 0, log
     return [torch.load(task / name / f"rank{rank}.pt") for rank in range(2)]
 

@@ -34,7 +34,7 @@ def run_command(command, environment):
     launch = {"FORCE_TORCHRUN": "1", "NPROC_PER_NODE": "2", "MASTER_PORT": port, "PET_MASTER_PORT": port}
     program, *arguments = shlex.split(command)
     process = start(PROGRAMS / program, *arguments, **environment, **launch)
-    output = output_of(process, seconds=400)
+    output = output_of(process)
     assert process.returncode == 0, output
 
 

@@ -38,7 +38,7 @@ def run_job(output, *options):
         "PTCOLLECT_SHARED_MEMORY": "0",
     }
     process = start(*torchrun, "-m", "tests.tools.verl_job", output, *options, **environment)
-    log = output_of(process, seconds=400)
+    log = output_of(process)
     assert process.returncode == 0, log
     (sent, update), (_, other_update) = (torch.load(f"{output}{rank}") for rank in (0, 3))
     assert torch.equal(update, other_update)

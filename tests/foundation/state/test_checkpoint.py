@@ -169,7 +169,6 @@ def restarts() -> dict[int, list[Any]]:
         return steps
 
 
-@pytest.mark.timeout(900)  # of four launches
 @pytest.mark.parametrize("way", ["a file of each", "together", "one file"])
 def test_resuming_in_new_processes_matches_uninterrupted_training(restarts, way):
     for rank, (uninterrupted, restarted) in enumerate(zip(restarts[4], restarts[5], strict=True)):
@@ -180,7 +179,6 @@ def test_resuming_in_new_processes_matches_uninterrupted_training(restarts, way)
     )
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("way", ["together", "one file"])
 @pytest.mark.parametrize("step", [6, 7])
 def test_the_mean_residual_is_preserved_at_a_smaller_or_larger_world_size(restarts, step, way):
