@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
-from ptcollect.adapters.parameters.edit_rounds import average_edited, drop_state
+from ptcollect.adapters.parameters.edit_rounds import EditCosts, build_vote, restart_edited
 from ptcollect.elastic import handover
 from ptcollect.elastic.crew import Download
 from ptcollect.elastic.identity import UNKNOWN_ID, Identity, find_difference
@@ -27,14 +27,16 @@ from ptcollect.elastic.outliers import (
     sum_squared_update,
 )
 from ptcollect.engine.call.agreement import canonical_once
-from ptcollect.engine.distributed.engine import leave
+from ptcollect.engine.call.caller import Caller
+from ptcollect.engine.call.metrics import Meter
+from ptcollect.engine.dispatch import run_for_adapter
+from ptcollect.engine.distributed.engine import leave, send_control
 from ptcollect.engine.distributed.threads import in_thread
 from ptcollect.errors import NonFiniteError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Peers, RunOptions
-from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import State
@@ -90,6 +92,7 @@ class Rounds:
         else:
             self._state = make_empty_round_state(0)
         self._edits = island.watch_edits()
+        self._costs = EditCosts(Meter())
         self._member = secrets.randbits(48)
         self._contributors: dict[str, int] = {}  # member -> its last round
         self._weight, self._steps = 0.0, 0  # of the local work that is in no round yet
@@ -321,6 +324,7 @@ class Rounds:
             )
         sent = self._snapshot({**params, **self._restore_nan_buffers(buffers)})
         own, steps = self._weight, self._steps
+        self._costs.warn_if_dominant()
         edited = self._edits.begin_round()
         trained = {name: anchor for name, anchor in self._anchor.items() if name not in edited}
         weight = self._island.sum(own)
@@ -395,16 +399,19 @@ class Rounds:
         weighted = all(reducer.result == "mean" for reducer in pipeline.reducers())
         options: RunOptions = {"group": group, "weight": weight if weighted else None}
         state = self._state
-        if any(each.has_edits for each in reports):
-            sent, state = self._restart_edited(sent, edited, options)
-        return reports, *self._confirm_result(pipeline.start(sent, state, **options), group)
-
-    def _restart_edited(self, sent: Leaves, edited: Collection[str], options: RunOptions) -> tuple[Leaves, State]:
-        """Return `sent` with the plain mean of what any member has `edited`, and a state that restarts from that."""
-        params = {name: sent[name].clone() for name in self._anchor}  # the round's move is measured from `sent`
-        names = average_edited(self._pipeline, params, edited, options)
-        sent = sent | {name: params[name] for name in names}
-        return sent, drop_owner(self._pipeline.init(sent, drop_state(self._pipeline, self._state, names)))
+        if any(each.has_edits for each in reports):  # the reports spare most rounds the vote
+            params = {name: sent[name] for name in self._anchor}
+            vote = build_vote("rounds", pipeline, params, group, lambda: edited)
+            flags = set(send_control(vote, {"group": group}).flags)
+            means = {name: x.clone() for name, x in params.items() if name in flags}  # the round's move is from `sent`
+            values = sent | means
+            state = restart_edited(
+                pipeline, means, state, lambda rest, _: drop_owner(pipeline.init(values, rest)), options, self._costs
+            )
+            sent = values
+        outcome = run_for_adapter(pipeline, sent, state, options, Caller(meter=self._costs.meter))
+        self._confirm_result(outcome.tree, group)
+        return reports, outcome.tree, outcome.state
 
     def _record_round(self, reports: list[Report], place: str) -> None:
         moved = any(each.norm or each.has_edits for each in reports)
@@ -428,14 +435,12 @@ class Rounds:
         has_new_nan = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())
         return last if has_new_nan else buffers
 
-    def _confirm_result(self, pending: Pending, group: Peers) -> tuple[Any, State]:
-        """Wait for a round's result, check that it is finite and equal on all members, and return it."""
-        new, state = pending.wait()
+    def _confirm_result(self, new: Leaves, group: Peers) -> None:
+        """Check that the result of a round is finite, and equal on all members."""
         self._in_doubt = True  # from here on, some members may commit this round while others fail
         SameEverywhere().update(new, None, group=group)
         if not all(all_finite(local(new[name])) for name in self._anchor):
             raise NonFiniteError("the round produced parameters that are not finite (NaN or Inf)")
-        return new, state
 
     def _catch_up(self, source: str, rounds: int) -> Program:
         """Download the state after `rounds` rounds from the member at `source`, and adopt it."""

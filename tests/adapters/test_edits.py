@@ -325,7 +325,7 @@ def test_an_edit_stays_in_a_model_of_two_ranks(rank, n, kind):
 def test_a_delayed_round_blocks_only_for_an_edit(rank, n):
     model, optimizer, handle = start(DELAYED, LR)
     train(model, optimizer, rank, range(8))
-    with mock.patch.object(edit_rounds, "find_flags") as vote:
+    with mock.patch.object(edit_rounds, "send_control") as vote:
         with mock.patch.object(edit_rounds, "average_replicas") as average:
             train(model, optimizer, rank, range(8, 16))
         assert not average.called
@@ -585,7 +585,7 @@ HABITS = {loop.__name__: loop for loop in (clamp, normalize, mask, decay, clamp_
 def test_a_write_in_every_step_costs_the_outer_momentum_at_most_once(rank, n, loop, every):
     with mock.patch.object(edit_rounds, "average_replicas", wraps=edit_rounds.average_replicas) as average:
         _, state = run_loop(HABITS[loop], every, rank, attaches=True)
-    assert average.call_count <= 2  # the names, and the weights
+    assert average.call_count <= 1
     assert state["diloco"]["outer"]["momentum"]["0.weight"].any()
 
 
@@ -605,7 +605,7 @@ def test_lookahead_warns_unless_it_is_a_part_of_the_step(rank, n, entry, is_in_s
     if is_in_step:
         optimizer.register_step_post_hook(pull_back)
     handle = pc.attach(pipeline, model, optimizer) if entry == "attach" else None
-    with nullcontext() if is_in_step else pytest.warns(UserWarning, match="each of the last 10 rounds"):
+    with nullcontext() if is_in_step else pytest.warns(UserWarning, match="register_step_post_hook"):
         for step in range(120):
             train(model, optimizer, rank, [step])
             if not is_in_step:

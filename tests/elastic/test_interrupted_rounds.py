@@ -48,12 +48,11 @@ def fail_in_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
     but gets a `PeerLostError` in place of the peers' confirmations.
     """
 
-    def fail_confirmation(pending: Any, group: pc.Peers) -> None:
+    def fail_confirmation(new: Any, group: pc.Peers) -> None:
         del rounds._confirm_result  # only once
         if dies:
-            pending.wait()
             os._exit(3)
-        rounds._confirm_result(pending, group)
+        rounds._confirm_result(new, group)
         raise pc.PeerLostError("planted")
 
     def record_event(event: dict[str, Any]) -> None:

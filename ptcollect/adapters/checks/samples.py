@@ -18,7 +18,9 @@ from ptcollect.foundation.leaves.events import record_event
 from ptcollect.foundation.torch_internals import tensor_version
 from ptcollect.foundation.torch_internals.accelerator import accelerator
 
-_ELEMENTS = 256  # of each tensor
+WHOLE_SIZE = 256
+"""A `Sample` has all elements of a tensor up to this size, and about as many of a larger one."""
+
 _WITNESSES = 8
 
 
@@ -117,5 +119,5 @@ def flatten_real(param: Tensor) -> Tensor:
 
 def _pick_elements(tensor: Tensor) -> Tensor:
     data = local(tensor).detach()
-    stride = data.numel() // _ELEMENTS | 1  # odd, to reach all columns of a matrix
+    stride = data.numel() // WHOLE_SIZE | 1  # odd, to reach all columns of a matrix
     return data.as_strided((data.numel() // stride,), (stride,))  # in memory order: reshape could copy everything

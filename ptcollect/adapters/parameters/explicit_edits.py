@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -14,7 +13,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.adapters.checks.samples import is_samplable
 from ptcollect.adapters.holders import hold_handle, release_handle
-from ptcollect.adapters.parameters.edit_rounds import EditVotes, average_edited, drop_state, has_global_weights
+from ptcollect.adapters.parameters.edit_rounds import EditCosts, EditRounds, has_global_weights
 from ptcollect.adapters.parameters.loop_edits import LoopEdits
 from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.engine.distributed.engine import release_prefetched
@@ -39,7 +38,8 @@ class ExplicitEdits(LoopEdits):
     def __init__(self, pipeline: Pipeline, module: nn.Module) -> None:
         super().__init__(module, {})
         self.pipeline = pipeline
-        self._votes: EditVotes | None = None
+        self._costs = EditCosts(None)
+        self._rounds: EditRounds | None = None
         self._first_changes: dict[int, Tensor] = {}
         """How far each parameter had moved at the first call, in units of a suspicious update, by id."""
 
@@ -53,7 +53,7 @@ class ExplicitEdits(LoopEdits):
         """Record a call with a state at `step`. Weights that were loaded along with another state are no edit."""
         if step != self.step:
             self.edits.restart(self.edits.params)
-            self._votes = None
+            self._rounds = None
         self.step, self._first_changes = step, {}
         self.note_call()
 
@@ -68,49 +68,34 @@ class ExplicitEdits(LoopEdits):
             changes = (distances - _FIRST_SHARE * sizes) / _FIRST_UPDATES
             self._first_changes = {id(params[name]): change for name, change in zip(names, changes, strict=True)}
 
-    def settle(self, params: Leaves, state: State, options: RunOptions, *, offload: bool) -> State:
-        """Give the edited `params` the plain mean if a round is due, and return the state with which it must run."""
+    @contextmanager
+    def surround_call(self, params: Leaves, state: State, options: RunOptions, *, offload: bool) -> Iterator[State]:
+        """Surround the pipeline's step, and yield the state for it. If a round is due, edited `params` restart."""
         pipeline, step, group = self.pipeline, self.step, options.get("group")
         self.follow_parameters(params)
         check = options.get("check", "every_step")
-        if self._votes is None or not self._votes.has_options(group, check):
-            self._votes = EditVotes(
-                "sync_params", pipeline, self.edits, group, check, partial(release_prefetched, None)
-            )
+        if self._rounds is None or (self._rounds.group, self._rounds.check) != (group, check):
+            self._rounds = EditRounds("sync_params", pipeline, self.edits, group, check, self._costs)
         # The engine has yet to check a state that is new or loaded.
         is_whole = not is_consolidated(state) and all(key in state for key in pipeline.by_state_key)
         # If each call is a round, any number of optimizer steps may precede the first.
         if step == 0 and is_whole and pipeline.quiet(0):
             self._note_first_changes(params, state)
         self.judge_writes()
-        self._votes.announce(step)
-        if pipeline.quiet(step) or not self._votes.vote(step):
-            return state
-        own = self.edits.list_edited(self._votes.find_last_covered(step))
-        own_ids = set(map(id, own))
-        names = [name for name, param in params.items() if id(param) in own_ids]
-        if not self._votes.is_local:
-            with self.edits.ignore_writes():
-                names = average_edited(pipeline, params, names, {"group": group, "weight": options.get("weight")})
-        self.edits.forget([*own, *(params[name] for name in names)])
-        self._votes.count_restart(step, params, names)
-        if not (names and is_whole):
-            return state
-        release_prefetched(None)
-        values = {name: param.detach() for name, param in params.items()}
-        state = drop_state(pipeline, state, names, is_local=self._votes.is_local)
-        return pipeline.init(move_to_cpu(values) if offload else values, state)
+        self._rounds.announce(step, params)
 
-    @contextmanager
-    def run_pipeline(self) -> Iterator[None]:
-        """Surround the pipeline's step, after `settle`."""
-        assert self._votes is not None  # noqa: S101  (set by `settle`)
-        with self._votes.keep_later_edits(self.step):
-            yield
-        self.end_call()
+        def complete_state(rest: State, names: list[str]) -> State:
+            if not is_whole:
+                return state
+            release_prefetched(None)
+            values = {name: param.detach() for name, param in params.items()}
+            return pipeline.init(move_to_cpu(values) if offload else values, rest)
 
-    def end_call(self) -> None:
-        """Record that the call has advanced the state."""
+        if not pipeline.quiet(step):
+            mean_options: RunOptions = {"group": group, "weight": options.get("weight")}
+            state = self._rounds.prepare_round(step, params, state, complete_state, mean_options)
+        with self.edits.ignore_writes(), self._rounds.keep_later_edits(step):
+            yield state
         self.step += 1
 
 
@@ -135,6 +120,6 @@ def _get_record(module: nn.Module) -> ExplicitEdits | None:
 
 
 def ignore_call(module: nn.Module | None) -> AbstractContextManager[None]:
-    """Surround what `sync_params` writes into `module`, which is no edit, whatever the pipeline."""
+    """Surround what another pipeline of `sync_params` writes into `module`, which is no edit."""
     record = None if module is None else _get_record(module)
     return nullcontext() if record is None else record.edits.ignore_writes()

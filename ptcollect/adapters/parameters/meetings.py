@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 from ptcollect.adapters.checks.ignored_weights import ignores_weights
-from ptcollect.adapters.parameters.edit_rounds import EditVotes
+from ptcollect.adapters.parameters.edit_rounds import EditRounds
 from ptcollect.adapters.parameters.step_counter import PassCounter
 from ptcollect.adapters.parameters.weights import WeightSync
 from ptcollect.engine.distributed.board import Board
@@ -47,9 +47,9 @@ class Meetings:
     """
 
     def __init__(
-        self, weights: WeightSync, passes: PassCounter, votes: EditVotes, check: str, warn: Callable[[str, str], None]
+        self, weights: WeightSync, passes: PassCounter, edits: EditRounds, check: str, warn: Callable[[str, str], None]
     ) -> None:
-        self._votes = votes
+        self._edits = edits
         self._weights, self._pipeline, self._passes, self._warn = weights, weights.pipeline, passes, warn
         read_progress = partial(_read_progress, weakref.ref(passes))
         gate = create_gate(weights.run_options["group"], weights.list_replica_groups(), read_progress)
@@ -126,7 +126,7 @@ class Meetings:
             obstacle = None if number is None else gate.wait_for_round(number)
             if obstacle is not None:
                 return obstacle
-            return self._meet(gate) if self._votes.has_announced_edits(step) else None  # their mean blocks
+            return self._meet(gate) if self._edits.read_announced(step) else None  # their mean blocks
         if not self._waits_for_all:  # gossip waits for its neighbors alone, unless the loop has collectives anyway
             earlier, self._collectives = self._collectives, count_collectives(self._weights.peers)
             if earlier == self._collectives and not self.postponed:

@@ -38,6 +38,8 @@ class Control:
     """Runs once the ranks have agreed."""
     failure: str = ""
     """If not empty, the call fails on all ranks with this message."""
+    read_flags: Callable[[], Mapping[str, bool]] | None = None
+    """Replaces `flags` where they have to wait for a device. It runs on the thread that sends the message."""
 
     def __repr__(self) -> str:
         return self.caller
@@ -56,10 +58,11 @@ async def run_control(control: Control, endpoint: Endpoint, options: Options, ca
     """Run `control` on one rank."""
     context = Context(endpoint.axes, find_nodes=endpoint.find_nodes, twins=endpoint.twins)
     failure = PipelineError(control.failure) if control.failure else None
+    flags = control.flags if control.read_flags is None else control.read_flags()
     # A flag is an empty leaf, which the check adds on the ranks that lack it.
-    leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in control.flags.items() if is_set}
+    leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in flags.items() if is_set}
     if position(endpoint.axes)[1] > 1:
-        routes = dict.fromkeys(context.axes, frozenset(control.flags)) if control.routes is None else control.routes
+        routes = dict.fromkeys(context.axes, frozenset(flags)) if control.routes is None else control.routes
         paths = tuple(sorted_paths(frozenset[str]().union(*routes.values())))
         proposal = Proposal(
             control.caller, endpoint, options, caller, control.step, leaves, paths, tuple(routes), failure
@@ -72,4 +75,4 @@ async def run_control(control: Control, endpoint: Endpoint, options: Options, ca
     elif failure is not None:
         raise failure
     result = None if control.exchange is None else await control.exchange(context)
-    return Reply([name for name in control.flags if name in leaves], result)
+    return Reply([name for name in flags if name in leaves], result)
