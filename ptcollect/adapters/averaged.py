@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
-from ptcollect.foundation.leaves.buffers import select_replicated_buffers
+from ptcollect.foundation.leaves.buffers import select_persistent_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
 
@@ -42,12 +42,12 @@ class LocalValues:
         These tensors are the buffers, and the parameters that ``eval()`` may merge, as in LoRA layers.
         """
         self._modes = _read_modes(self._model)
-        self._keep_all([*select_replicated_buffers(self._model).values(), *_list_switching_parameters(self._model)])
+        self._keep_all([*select_persistent_buffers(self._model).values(), *_list_switching_parameters(self._model)])
 
     def allow_edits(self, params: Mapping[str, Tensor]) -> None:
         """Let what is written into `params` and into the buffers from now on outlast `restore`."""
         self._editable = self._locate_kept(params.values())
-        self._buffers = self._locate_kept(select_replicated_buffers(self._model).values())
+        self._buffers = self._locate_kept(select_persistent_buffers(self._model).values())
         if self._editable or self._buffers:
             self._shown = {address: compute_checksum(tensor) for address, (tensor, _) in self.pairs.items()}
 
@@ -90,7 +90,7 @@ class LocalValues:
         trained = [param for param in self._model.parameters() if param.requires_grad and _is_plain(param)]
         params = [param for param in trained if param.is_floating_point()] + _list_buffer_owner_parameters(self._model)
         self._checksums = [(param, compute_checksum(param)) for param in params]
-        self._keep_all(select_replicated_buffers(self._model).values())
+        self._keep_all(select_persistent_buffers(self._model).values())
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
         for tensor in filter(_is_plain, tensors):
@@ -145,7 +145,7 @@ def _list_buffer_owner_parameters(model: nn.Module) -> list[Tensor]:
 
     Loading a checkpoint into such a module changes its parameters along with its buffers, which reveals the load.
     """
-    buffers = set(map(id, select_replicated_buffers(model).values()))
+    buffers = set(map(id, select_persistent_buffers(model).values()))
     owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]
     switching = set(_list_switching_modules(model))  # a merge changes their weights without a load
     params = [param for each in owners if each not in switching for param in each.parameters(recurse=False)]

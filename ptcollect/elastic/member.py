@@ -41,6 +41,7 @@ from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import fingerprint
+from ptcollect.migrations.edits import migrate_samples
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.buffers import with_buffers
@@ -159,7 +160,7 @@ class Rounds:
             if self._island.sum(gain) > 0:
                 start = {**params, **buffers}
                 self._weight, self._steps = work["weight"], work["steps"]
-                edits = work.get("edits")  # since format 8
+                edits = migrate_samples(work["edits"]) if "edits" in work else None  # since format 8
             elif work["steps"]:
                 logger.warning(
                     "rounds: resuming without the %d local steps after round %d; to keep them, save the model with "

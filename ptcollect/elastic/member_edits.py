@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 
-from torch import Tensor, nn
+from torch import nn
 
 from ptcollect.adapters.checks.model_check import call_weakly
-from ptcollect.adapters.parameters.edits import Edits
+from ptcollect.adapters.checks.round_guard import enter_load
 from ptcollect.adapters.parameters.loop_edits import LoopEdits
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
@@ -28,7 +27,7 @@ class MemberEdits(LoopEdits):
         note_access = partial(call_weakly, weakref.WeakMethod(self.edits.note_access))
         for part in module.modules():
             if own := [param for param in part.parameters(recurse=False) if id(param) in self._ids]:
-                follow = partial(_follow_load, weakref.ref(self.edits), own)
+                follow = partial(enter_load, weakref.WeakMethod(self.edits.follow_load), own)
                 self._hooks.push(watch_state_dict(part, note_access, follow))
 
     def stop(self) -> None:
@@ -54,7 +53,7 @@ class MemberEdits(LoopEdits):
     def describe(self) -> State:
         """Return the samples and the edits for a checkpoint."""
         # Without an optimizer, the samples would show the updates as edits.
-        record = self.edits.describe() if self._held_ids else {"names": [], "rows": {}}
+        record = self.edits.describe() if self._held_ids else {"names": [], "groups": [], "rows": {}}
         return record | {"sent": sorted(self._sent)}
 
     def restart(self, saved: State | None = None) -> None:
@@ -63,8 +62,3 @@ class MemberEdits(LoopEdits):
         self._sent = set(saved["sent"]) if saved else set()
         if saved:
             self._held_ids.update(id(param) for name, param in self._params.items() if name in saved["names"])
-
-
-def _follow_load(reference: weakref.ref[Edits], params: Sequence[Tensor]) -> AbstractContextManager[None]:
-    edits = reference()
-    return nullcontext() if edits is None else edits.follow_load(params)

@@ -13,31 +13,36 @@ from typing import Any
 from torch import Tensor, nn
 
 from ptcollect.adapters.checks.samples import is_samplable
-from ptcollect.foundation.leaves.buffers import select_replicated_buffers
+from ptcollect.adapters.parameters.sampler import is_watchable, view_elements
+from ptcollect.foundation.leaves.buffers import select_persistent_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
-from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.modules import list_own_tensors, parameters_of
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.methods import wrap_method
 
 
 def select_weights(model: nn.Module) -> Leaves:
-    """Return the floating-point parameters and persistent buffers of `model`."""
-    tensors = parameters_of(model) | select_replicated_buffers(model)
-    return {name: tensor for name, tensor in tensors.items() if is_samplable(tensor)}
+    """Return the floating-point parameters and persistent buffers of `model`, and all that it trains."""
+    tensors = parameters_of(model) | select_persistent_buffers(model)
+    return {name: tensor for name, tensor in tensors.items() if _is_weight(tensor)}
+
+
+def _is_weight(tensor: Tensor) -> bool:
+    # A frozen wrapper may be quantized, and unable to give its values.
+    return is_watchable(tensor) if tensor.requires_grad else is_samplable(tensor)
 
 
 @contextmanager
 def record_loads(model: nn.Module, names: set[str]) -> Iterator[None]:
     """Add to `names` the tensors of `model` that the block loads from a state dict, or changes in another way."""
-    checksums = {name: compute_checksum(tensor) for name, tensor in select_weights(model).items()}
+    checksums = {name: compute_checksum(view_elements(tensor)) for name, tensor in select_weights(model).items()}
     loaded_ids: set[int] = set()
     with ExitStack() as undo:
         for module in model.modules():
             undo.callback(wrap_method(module, "_load_from_state_dict", partial(_note_load, module, loaded_ids)))
         yield
     for name, tensor in select_weights(model).items():
-        is_changed = name not in checksums or int(compute_checksum(tensor)) != int(checksums[name])
+        is_changed = name not in checksums or int(compute_checksum(view_elements(tensor))) != int(checksums[name])
         if is_changed or id(tensor) in loaded_ids:
             names.add(name)
 
@@ -60,6 +65,6 @@ def _note_load(
 
 def is_own_tensor(value: object, tensor: Tensor) -> bool:
     """Return whether `value` is the memory of `tensor`, as where a loader completes a state dict from the model."""
-    if not (isinstance(value, Tensor) and is_samplable(value.detach()) and is_samplable(tensor)):
+    if not (isinstance(value, Tensor) and _is_weight(tensor) and is_watchable(value.detach())):
         return False
-    return local(value).data_ptr() == local(tensor).data_ptr()
+    return view_elements(value).data_ptr() == view_elements(tensor).data_ptr()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, reduce
+from operator import and_
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.optimizer_settings import list_setting_keys
+from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
@@ -22,6 +24,7 @@ from ptcollect.foundation.state.replicas import list_saved_weights
 from ptcollect.integrations.loaded_weights import select_weights
 from ptcollect.integrations.part_files import SaveRecord
 from ptcollect.integrations.parts import find_parts, gather_objects, load_parts
+from ptcollect.stages.comm.control import pack_bits
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
@@ -94,9 +97,9 @@ def load_state(
     gather = _wrap_in_list if is_alone else gather_objects
     settings = Settings(optimizers, schedulers)
     tensors = select_weights(handle._arguments.model)
-    samples = [sample_weights(weights, tensors) for weights in list_saved_weights(state.get("replicas", {}))]
-    samples = [sample for each in gather(samples) for sample in each]
-    differing = [] if is_partial else list_outside(sample_weights(tensors, tensors), samples)
+    shard = handle._handle.shard
+    replicas = list_saved_weights(state.get("replicas", {}), shard)
+    differing = [] if is_partial else list_outside(tensors, replicas, shard, gather)
     edited = [name for name in differing if name in stored]  # the others still have their initial values
     values = {name: local(tensors[name]).detach().to("cpu", copy=True) for name in edited}
     handle.load_state_dict(state)
@@ -229,31 +232,38 @@ def _describe(value: object) -> str:
     return repr(value) if value is None or isinstance(value, (int, float, str)) else ""
 
 
-# Tells from a few elements of each tensor whether a checkpoint's model has been edited.
+# Tells from the samples of `Sampler` whether a checkpoint's model has been edited.
 
 
-_ELEMENTS = 255  # odd, to reach all columns of a matrix
 _RTOL, _ATOL = 2**-7, 1e-7  # weights may have been stored in bf16 or fp16
 
 
-def sample_weights(weights: Mapping[str, Tensor], names: Iterable[str]) -> Leaves:
-    """Return a copy of evenly spaced elements of each of `names` that `weights` has."""
-    flat = {name: local(weights[name]).detach().flatten() for name in names if name in weights}
-    samples = {}
-    for name, x in flat.items():
-        stride = (len(x) // _ELEMENTS) | 1  # odd, and at least 1
-        samples[name] = x[::stride].to("cpu", torch.float32, copy=True)
-    return samples
+def list_outside(tensors: Leaves, replicas: list[Leaves], shard: str, gather: Callable[[Any], list[Any]]) -> list[str]:
+    """Return the names of those `tensors` that equal neither a saved replica of `shard` nor any average of them.
 
-
-def list_outside(sample: Leaves, replicas: list[Leaves]) -> list[str]:
-    """Return the names of the tensors in `sample` that equal neither one of the `replicas` nor any average of them."""
-    names = []
-    for name, values in sample.items():
-        rows = [each[name] for each in replicas if name in each and each[name].shape == values.shape]
-        if rows:
-            low, high = torch.stack(rows).aminmax(dim=0)
+    This rank has read `replicas`, and `gather` returns a value from each rank. The ranks exchange two bits for each
+    sample in place of its values, which would grow with their number.
+    """
+    sides: dict[tuple[str, str, torch.Size], tuple[int, int]] = {}
+    for name, tensor in tensors.items():
+        shape = local(tensor).shape
+        saved = [each[name] for each in replicas if name in each and each[name].shape == shape]
+        if saved:
+            values = Sampler([tensor]).read().cpu().flatten()
+            low, high = torch.stack([Sampler([each]).read().cpu().flatten() for each in saved]).aminmax(dim=0)
             margin = _RTOL * torch.maximum(low.abs(), high.abs()) + _ATOL
-            if ((values < low - margin) | (values > high + margin)).any():
-                names.append(name)
+            sides[shard, name, shape] = _pack_flags(values < low - margin), _pack_flags(values > high + margin)
+    sides_by_rank = gather(sides)
+    names = []
+    for name, tensor in tensors.items():
+        key = shard, name, local(tensor).shape
+        pairs = [each[key] for each in sides_by_rank if key in each]
+        is_below_all = pairs and reduce(and_, (below for below, _ in pairs))
+        is_above_all = pairs and reduce(and_, (above for _, above in pairs))
+        if is_below_all or is_above_all:
+            names.append(name)
     return names
+
+
+def _pack_flags(flags: Tensor) -> int:
+    return int.from_bytes(pack_bits(flags.tolist()), "little")

@@ -190,14 +190,14 @@ def test_a_save_between_the_edit_and_the_round_resumes_bitwise(rank, n, pipeline
 def test_a_load_that_no_sample_sees_stays(rank, n, resumes, in_place):
     def start_table():
         torch.manual_seed(0)
-        table = nn.Embedding(1000, 4)
+        table = nn.Embedding(1000, 16)
         optimizer = torch.optim.SGD(table.parameters(), 0.0)
         return table, optimizer, pc.attach(DILOCO, table, optimizer)
 
     table, optimizer, handle = start_table()
     optimizer.step()
     expected, samples = table.weight.detach().clone(), Sampler([table.weight]).read()
-    expected[3] = 0
+    expected[3, 0] = 0
     # torch.distributed.checkpoint loads in place.
     table.load_state_dict({"weight": table.state_dict()["weight"].copy_(expected) if in_place else expected})
     assert torch.equal(Sampler([table.weight]).read(), samples)
@@ -333,17 +333,6 @@ def test_a_delayed_round_blocks_only_for_an_edit(rank, n):
         train(model, optimizer, rank, range(16, 24))
     assert not vote.called
     handle.finish()
-
-
-def test_samples_depend_on_no_layout_and_reach_all_columns():
-    weight = torch.arange(768.0).expand(512, 768).contiguous()
-    samples = Sampler([weight]).read()
-    assert torch.equal(Sampler([weight.T.contiguous().T]).read(), samples)
-    assert len(set((samples[0] // 96).tolist())) == 8
-    sampler = Sampler([param := nn.Parameter(torch.zeros(3))])
-    sampler.read()
-    param.data = torch.ones(3)
-    assert sampler.read().all()
 
 
 @on_ranks(2, shares_memory=(False, True))

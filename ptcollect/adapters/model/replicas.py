@@ -31,7 +31,7 @@ from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.call_facts import ON_WEIGHTS
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
-from ptcollect.transforms.parameters.buffers import choose_copy, is_robust
+from ptcollect.transforms.parameters.buffers import choose_copy, is_robust, view_as_number
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 """Called with the name, the local tensor and its new value, before that is written."""
@@ -96,13 +96,8 @@ def average_replicas(
         combine_tensors(mean, {name: tensors[name] for name in names - copied}, options, before_write, meter=meter)
         if copied:
             copy = choose_copy(axis, is_robust=is_robust(pipeline))
-            chosen = {name: _view_as_number(tensors[name]) for name in names & copied}
+            chosen = {name: view_as_number(tensors[name]) for name in names & copied}
             combine_tensors(copy, chosen, {"group": options["group"]}, before_write, meter=meter)
-
-
-def _view_as_number(buffer: Tensor) -> Tensor:
-    """Return `buffer`, or a view as bytes if it is boolean, which a median does not accept."""
-    return buffer.view(torch.uint8) if buffer.dtype == torch.bool else buffer
 
 
 def broadcast_within_replica(

@@ -19,6 +19,8 @@ from contextlib import contextmanager
 from itertools import compress
 from typing import TypeAlias
 
+import torch
+
 from ptcollect.adapters.checks.samples import WHOLE_SIZE, Sample
 from ptcollect.adapters.model.layout import find_routes
 from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, write_tensors
@@ -85,8 +87,7 @@ def restart_edited(
     """
     names = list(edited)
     if options is not None:
-        with costs.count(edited):
-            average_replicas(pipeline, edited, options, before_write, meter=costs.meter)
+        costs.average(pipeline, edited, options, before_write)
         names = [name for name in names if all_finite(local(edited[name]).detach())]
     if not names:
         return state
@@ -117,11 +118,10 @@ class EditCosts:
         """The sum of each parameter's bytes over its edits."""
         self._is_repeated = self._has_warned = False
 
-    @contextmanager
-    def count(self, edited: Leaves) -> Iterator[None]:
-        """Surround the mean of the `edited` parameters."""
+    def average(self, pipeline: Pipeline, edited: Leaves, options: RunOptions, write: BeforeWrite | None) -> None:
+        """Give the `edited` parameters their plain mean, and count its bytes."""
         before = self._traffic.bytes
-        yield
+        average_replicas(pipeline, edited, options, write, meter=self.meter)
         self._edit_bytes += self._traffic.bytes - before
         self._is_repeated |= not self._sizes.keys().isdisjoint(edited)
         self._sizes.update({name: param.numel() * param.itemsize for name, param in edited.items()})
@@ -173,7 +173,7 @@ class EditRounds:
             return
         name_by_id = {id(param): name for name, param in params.items()}
         names = [name_by_id.get(id(param), "") for param in self._edits.params.values()]
-        flags = Sample(self._edits.flag_edited(step).split(WHOLE_SIZE))
+        flags = Sample(torch.split(self._edits.flag_edited(step), WHOLE_SIZE))
         vote = build_vote(
             self._caller, self._pipeline, params, self.group, lambda: set(compress(names, flags.read().tolist()))
         )

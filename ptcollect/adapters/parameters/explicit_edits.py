@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ptcollect.adapters.checks.samples import is_samplable
 from ptcollect.adapters.holders import hold_handle, release_handle
 from ptcollect.adapters.parameters.edit_rounds import EditCosts, EditRounds, has_global_weights
+from ptcollect.adapters.parameters.edit_rule import measure_values
 from ptcollect.adapters.parameters.loop_edits import LoopEdits
 from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.engine.distributed.engine import release_prefetched
@@ -45,9 +45,14 @@ class ExplicitEdits(LoopEdits):
 
     def after_step(self, optimizer: Any) -> None:
         super().after_step(optimizer)
-        if self._first_changes:
-            ids = self._held_ids & self._first_changes.keys()
-            self.edits.judge_changes({key: self._first_changes.pop(key) for key in ids}, self.step)
+        if self._first_changes and self.edits.params:
+            samples = self.edits.samples
+            updates = measure_values(samples.stepped - samples.start, samples)
+            held_ids = self._held_ids & self._first_changes.keys()
+            changes = {key: self._first_changes.pop(key) for key in held_ids}
+            unchanged = torch.zeros_like(updates[0])
+            rows = [changes.get(id(param), unchanged) for param in self.edits.params.values()]
+            self.edits.record_edits((torch.stack(rows) > updates).any(-1), self.step)
 
     def count_call(self, step: int) -> None:
         """Record a call with a state at `step`. Weights that were loaded along with another state are no edit."""
@@ -57,16 +62,17 @@ class ExplicitEdits(LoopEdits):
         self.step, self._first_changes = step, {}
         self.note_call()
 
-    def _note_first_changes(self, params: Leaves, state: State) -> None:
+    def _note_first_changes(self, state: State) -> None:
         anchors = self.pipeline.find_global_weights(order_stage_states(self.pipeline.state_names, state), 0)
-        known = {name: p for name, p in params.items() if name in anchors and anchors[name].shape == p.shape}
-        names = [name for name, param in known.items() if is_samplable(param) and is_samplable(anchors[name])]
-        if names:
-            sample = Sampler(params[name] for name in names).read()
-            initial = Sampler(anchors[name] for name in names).read().to(sample.device)
-            distances, sizes = torch.linalg.vector_norm(torch.stack([sample - initial, initial]), dim=2)
-            changes = (distances - _FIRST_SHARE * sizes) / _FIRST_UPDATES
-            self._first_changes = {id(params[name]): change for name, change in zip(names, changes, strict=True)}
+        watched = self.edits.params
+        known = {name: p for name, p in watched.items() if name in anchors and anchors[name].shape == p.shape}
+        if not known:
+            return
+        sample = Sampler(watched.values()).read()
+        initial = Sampler(anchors[name] if name in known else p for name, p in watched.items()).read().to(sample.device)
+        distances, sizes = measure_values(torch.stack([sample - initial, initial]), self.edits.samples)
+        changes = (distances - _FIRST_SHARE * sizes) / _FIRST_UPDATES
+        self._first_changes = dict(zip(map(id, watched.values()), changes, strict=True))
 
     @contextmanager
     def surround_call(self, params: Leaves, state: State, options: RunOptions, *, offload: bool) -> Iterator[State]:
@@ -80,7 +86,7 @@ class ExplicitEdits(LoopEdits):
         is_whole = not is_consolidated(state) and all(key in state for key in pipeline.by_state_key)
         # If each call is a round, any number of optimizer steps may precede the first.
         if step == 0 and is_whole and pipeline.quiet(0):
-            self._note_first_changes(params, state)
+            self._note_first_changes(state)
         self.judge_writes()
         self._rounds.announce(step, params)
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import nn
 
-from ptcollect.adapters.checks.samples import is_samplable
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.edits import Edits
+from ptcollect.adapters.parameters.sampler import is_watchable
 from ptcollect.foundation.leaves.tree import Leaves
 
 
@@ -38,7 +38,7 @@ class LoopEdits(StepListener):
 
     def follow_parameters(self, params: Leaves) -> None:
         """Consider `params` from now on."""
-        self._params = {name: param for name, param in params.items() if is_samplable(param)}
+        self._params = {name: param for name, param in params.items() if is_watchable(param)}
         self._ids = set(map(id, self._params.values()))
         self._watch()
 

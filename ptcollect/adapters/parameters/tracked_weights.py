@@ -20,6 +20,7 @@ from ptcollect.foundation.leaves.buffers import (
     find_copied,
     select_buffers,
     select_final_buffers,
+    select_persistent_buffers,
     select_replicated_buffers,
 )
 from ptcollect.foundation.leaves.checksums import compute_checksum
@@ -151,7 +152,7 @@ class TrackedWeights(Handle):
     def select_own(self) -> Leaves:
         """Return the parameters and buffers that may differ between ranks, which a checkpoint must save per rank."""
         tensors = self._select_ever_trained() | self._select_changed_frozen() | self.deferred
-        return tensors | select_replicated_buffers(self._arguments.model)
+        return tensors | select_persistent_buffers(self._arguments.model)
 
     def select_averaged(self) -> Leaves:
         """Return the shared parameters and the buffers that `finish` may average."""

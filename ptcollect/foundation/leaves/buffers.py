@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.foundation.leaves.modules import buffers_of
 from ptcollect.foundation.leaves.patterns import matches_pattern
@@ -24,26 +25,21 @@ BufferChoice: TypeAlias = "bool | str | Sequence[str] | None"
 def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bool = False) -> dict[str, Tensor]:
     """Return the buffers of `module` that a call synchronizes; `copies` says that it broadcasts instead of averaging.
 
-    An average takes only floating-point buffers: the others are mostly constants, such as a large causal mask. The
-    default leaves out those on DDP's ignore list. An average then also leaves out non-persistent buffers, which are
-    caches, and the vectors of spectral norm. See `find_copied` for which of the result are averaged.
+    The default leaves out the buffers on DDP's ignore list. An average then also leaves out non-persistent buffers,
+    which are caches, the vectors of spectral norm, and those of a DDP module that does not broadcast its buffers. See
+    `find_copied` for which of the result are averaged.
+
+    An average takes floating-point buffers. If the default copies one of those, it takes the other dtypes too, so that
+    a memory bank keeps its labels.
 
     Raises:
         TypeError: `choice` is not a `BufferChoice`.
         ValueError: a pattern matches no buffer.
     """
-    buffers = {}
-    for name, each in buffers_of(module).items():
-        is_copyable = copies and each.layout == torch.strided
-        if each.is_floating_point() or is_copyable:
-            buffers[name] = each
+    dense = {name: x for name, x in buffers_of(module).items() if x.is_floating_point() or x.layout == torch.strided}
     if choice is None:
-        if not buffers:
-            return {}
-        excluded = find_ignored(module)
-        if not copies:
-            excluded |= _find_rank_local(module)
-        return {name: each for name, each in buffers.items() if id(each) not in excluded}
+        return _select_default(module, dense, copies=copies) if dense else {}
+    buffers = {name: each for name, each in dense.items() if copies or each.is_floating_point()}
     if isinstance(choice, bool):
         return buffers if choice else {}
     patterns = [choice] if isinstance(choice, str) else choice
@@ -58,12 +54,29 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     return {name: each for name, each in buffers.items() if any(matches_pattern(name, pattern) for pattern in patterns)}
 
 
-def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
-    """Return the buffers that should be equal on all replicas: persistent buffers not on DDP's ignore list."""
+def _select_default(module: nn.Module, buffers: dict[str, Tensor], *, copies: bool) -> dict[str, Tensor]:
+    excluded = find_ignored(module)
+    if not copies:
+        excluded |= _find_rank_local(module) | _find_unbroadcast(module)
+    buffers = {name: each for name, each in buffers.items() if id(each) not in excluded}
+    floating = {name: each for name, each in buffers.items() if each.is_floating_point()}
+    copies_floats = not all(_is_statistic(name, each) for name, each in floating.items())
+    return buffers if copies or copies_floats else floating
+
+
+def select_persistent_buffers(module: nn.Module | None) -> dict[str, Tensor]:
+    """Return the buffers that a checkpoint of a replica holds: the persistent ones not on DDP's ignore list."""
     if module is None:
         return {}
     caches = {id(getattr(part, name, None)) for part in module.modules() for name in non_persistent_buffers(part)}
     return {name: each for name, each in select_buffers(module, copies=True).items() if id(each) not in caches}
+
+
+def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
+    """Return those of `select_persistent_buffers` that should be equal on all replicas."""
+    buffers = select_persistent_buffers(module)
+    local_ids = _find_unbroadcast(module) if module is not None and buffers else set()
+    return {name: each for name, each in buffers.items() if id(each) not in local_ids}
 
 
 def select_final_buffers(module: nn.Module, choice: BufferChoice) -> dict[str, Tensor]:
@@ -118,6 +131,12 @@ def find_ignored(module: nn.Module) -> set[int]:
         if names := {name.removeprefix(".") for name in ddp_ignored_names(part)}:
             ids.update(id(each) for name, each in (*part.named_parameters(), *part.named_buffers()) if name in names)
     return ids
+
+
+def _find_unbroadcast(module: nn.Module) -> set[int]:
+    """Return the ids of the buffers that DDP has been told to keep local."""
+    ddps = [part for part in module.modules() if isinstance(part, DistributedDataParallel)]
+    return {id(each) for ddp in ddps if not ddp.broadcast_buffers for each in ddp.buffers()}
 
 
 def _find_rank_local(module: nn.Module) -> set[int]:

@@ -21,13 +21,14 @@ from ptcollect.foundation.leaves.tree import NAMESPACE
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import move_from_band
 
-FORMAT = 8
+FORMAT = 9
 """The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, 2 has no options in
 the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), 3 has only residuals of
 whole leaves under FSDP2 (see `partial.py`), 4 has them under DDP (see `spans.py`), with DiLoCo's whole state, and 5 has
 no origin in the state of `rounds` (see `elastic/identity.py`), no id of the save in a framework's parts, and no
 samples of the weights in its replicas. Format 7 changed only pickles (see `adapters/ddp/pickling.py`).
-Up to 7, those samples have another layout (see `migrations/edits.py`), and the state of `rounds` has none."""
+Up to 7, those samples have another layout (see `migrations/edits.py`), and the state of `rounds` has none.
+Format 8 has only 64 samples of each parameter, and none of each row."""
 
 ANY = -1
 """The ``"rank"`` of a state that every rank accepts, such as the initial one, or its ``"ranks"`` at any world size.

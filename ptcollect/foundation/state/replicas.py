@@ -83,10 +83,9 @@ def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
     return rank_steps + shared_steps
 
 
-def list_saved_weights(checkpoint: State) -> list[State]:
-    """Return the weights of every replica in `checkpoint`, of any rank and shard, without checking it."""
-    parts = [checkpoint[shard] for shard in list_shards(checkpoint)] or [checkpoint]
-    slots = [slot for part in parts for slot in part.values()]
+def list_saved_weights(checkpoint: State, shard: str) -> list[State]:
+    """Return the weights of every replica of the model's `shard` in `checkpoint`, of any rank, without checking it."""
+    slots = (checkpoint.get(shard, {}) if list_shards(checkpoint) else checkpoint).values()
     replicas = [slot[0].get(_KEY) for slot in slots if isinstance(slot, (tuple, list)) and slot]
     return [replica["weights"] for replica in replicas if replica]
 
