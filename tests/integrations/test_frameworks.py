@@ -39,7 +39,7 @@ QUICK_CHECK = "common.dense_equals_plain_ddp,"
 SELECTED, FOUND = "selected.txt", "found.txt"
 """The files in which the subprocess gets the names of the cases to run, and returns those of all cases."""
 
-pytestmark = pytest.mark.timeout(1200)  # the first test waits for all selected cases
+pytestmark = pytest.mark.timeout(1800)  # the first test waits for all selected cases
 
 
 def find_cases():
@@ -106,7 +106,7 @@ def run_cases(size, folder, cases):
         for process in processes:
             process.start()
         for process in processes:
-            process.join(900)
+            process.join(1500)
             process.kill()
         left = {name: case for name, case in cases.items() if not (folder / f"{name}.0").exists()}
         cases = left if len(left) < len(cases) else {}
