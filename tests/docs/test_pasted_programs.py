@@ -115,17 +115,27 @@ def test_the_custom_stages_of_the_guide_accept_missing_gradients(rank: int, n: i
         assert result["rare"].tolist() == expected
 
 
+def shorten_block(page: Path, code: str) -> str:
+    """Return `code` without the slow work that leaves the page's `model` alone, and that another test does in full."""
+    code = re.sub(r"(?m)^pc\.testing\.check_pipeline\(.*\)$", "", code)  # on virtual ranks, in test_code_blocks.py
+    if page.name == "methods.md" and "class Reverser" in code:  # on four ranks, in test_methods.py
+        code, loops = re.subn(r"for _ in range\(\d+\):", f"for _ in range({STEPS}):", code)
+        assert loops == 1
+    return code
+
+
 def run_guide(rank: int, n: int, page: Path, folder: Path) -> list[float]:
     """Run the Python blocks of a documentation page, and return the final parameters of its `model` variable.
 
-    The code runs unchanged, with the environment variables that torchrun would set on two nodes.
+    The code gets the environment variables that torchrun would set on two nodes.
     """
     os.chdir(folder)
     os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
     names: dict[str, Any] = {"print": lambda *values: None}
     for index, block in enumerate(read_blocks(page, "python")):
         torch.manual_seed(n * index + rank)
-        exec(compile("\n" * block.line + block.text, str(page), "exec"), names)
+        code = shorten_block(page, block.text)
+        exec(compile("\n" * block.line + code, str(page), "exec"), names)
         assert dist.get_world_size() == n
     params = [param.full_tensor() if hasattr(param, "full_tensor") else param for param in names["model"].parameters()]
     return nn.utils.parameters_to_vector(params).tolist()
