@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
+from ptcollect.adapters.model.replicas import find_constant_buffers
 from ptcollect.adapters.parameters.edit_rounds import EditCosts, build_vote, restart_edited
 from ptcollect.elastic import handover
 from ptcollect.elastic.crew import Download
@@ -79,7 +80,8 @@ class Rounds:
         params, buffers = island.list_contributed_tensors()
         if not offload and any(param.is_mps for param in params.values()):
             raise PipelineError("rounds: a round runs on a second thread, which MPS does not allow; pass offload=True")
-        self._pipeline = with_buffers(pipeline, buffers, island.find_copied(buffers))
+        self._copied = island.find_copied(buffers)
+        self._pipeline = with_buffers(pipeline, buffers, self._copied)
         self._identity = Identity(
             name=run,
             pipeline=fingerprint(canonical_once(pipeline)).hex(),
@@ -410,9 +412,12 @@ class Rounds:
                 pipeline, means, state, lambda rest, _: drop_owner(pipeline.init(values, rest)), options, self._costs
             )
             sent = values
-        outcome = run_for_adapter(pipeline, sent, state, options, Caller(meter=self._costs.meter))
+        buffers = {name: sent[name] for name in self._buffers}
+        constants = find_constant_buffers("rounds", pipeline, buffers, self._copied, group)
+        tree = {name: leaf for name, leaf in sent.items() if name not in constants}
+        outcome = run_for_adapter(pipeline, tree, state, options, Caller(meter=self._costs.meter))
         self._confirm_result(outcome.tree, group)
-        return reports, outcome.tree, outcome.state
+        return reports, sent | outcome.tree, outcome.state
 
     def _record_round(self, reports: list[Report], place: str) -> None:
         moved = any(each.norm or each.has_edits for each in reports)

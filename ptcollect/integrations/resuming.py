@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial, reduce
 from operator import and_
@@ -17,6 +17,7 @@ from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.optimizer_settings import list_setting_keys
 from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.checksums import compute_ordered_checksum
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
@@ -244,19 +245,19 @@ def list_outside(tensors: Leaves, replicas: list[Leaves], shard: str, gather: Ca
     This rank has read `replicas`, and `gather` returns a value from each rank. The ranks exchange two bits for each
     sample in place of its values, which would grow with their number.
     """
-    sides: dict[tuple[str, str, torch.Size], tuple[int, int]] = {}
+    sides: dict[Hashable, tuple[int, int]] = {}
+    keys = {}
     for name, tensor in tensors.items():
-        shape = local(tensor).shape
-        saved = [each[name] for each in replicas if name in each and each[name].shape == shape]
+        values = Sampler([tensor]).read().cpu().flatten()
+        keys[name] = shard, name, compute_ordered_checksum(values)  # the ranks may have loaded different models
+        saved = [each[name] for each in replicas if name in each and each[name].shape == local(tensor).shape]
         if saved:
-            values = Sampler([tensor]).read().cpu().flatten()
             low, high = torch.stack([Sampler([each]).read().cpu().flatten() for each in saved]).aminmax(dim=0)
             margin = _RTOL * torch.maximum(low.abs(), high.abs()) + _ATOL
-            sides[shard, name, shape] = _pack_flags(values < low - margin), _pack_flags(values > high + margin)
+            sides[keys[name]] = _pack_flags(values < low - margin), _pack_flags(values > high + margin)
     sides_by_rank = gather(sides)
     names = []
-    for name, tensor in tensors.items():
-        key = shard, name, local(tensor).shape
+    for name, key in keys.items():
         pairs = [each[key] for each in sides_by_rank if key in each]
         is_below_all = pairs and reduce(and_, (below for below, _ in pairs))
         is_above_all = pairs and reduce(and_, (above for _, above in pairs))

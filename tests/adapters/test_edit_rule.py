@@ -6,6 +6,7 @@ from torch import nn
 
 from ptcollect.adapters.parameters.edit_rule import Samples, judge_write, measure_values
 from ptcollect.adapters.parameters.sampler import Sampler
+from ptcollect.migrations.edits import migrate_samples
 
 SHAPES = [(3,), (65,), (5000,), (7, 3), (40, 40), (4096, 64), (301, 767), (9000, 2), (130, 3, 5, 5), (2, 9000)]
 UPDATE = 1e-3
@@ -77,8 +78,18 @@ def test_any_single_row_is_an_edit_of_its_parameter_alone(index):
         assert find_edits(samples, weights) == [each == index for each in range(len(SHAPES))]
 
 
-def test_a_row_that_the_last_step_has_updated_alone_is_an_edit():
-    (start,), (stepped,) = draw_step([(4096, 64)])
+@pytest.mark.parametrize("shape", [(1, 512, 8), (8, 512, 64), (1, 1, 200, 32)], ids=str)
+def test_a_row_of_a_stack_of_tables_is_an_edit(shape):
+    start, stepped = draw_step([shape])
+    for row in range(0, shape[-2], 37):
+        weight = stepped[0].clone()
+        weight.view(-1, shape[-1])[row] = 0
+        assert find_edits(record_step(start, stepped), [weight]) == [True]
+
+
+@pytest.mark.parametrize("shape", [(4096, 64), (10, 256), (12, 4)], ids=str)
+def test_a_row_that_the_last_step_has_updated_alone_is_an_edit(shape):
+    (start,), (stepped,) = draw_step([shape])
     stepped[1:] = start[1:]
     weight = stepped.clone()
     weight[0] = 0
@@ -107,3 +118,14 @@ def test_taking_back_a_step_and_a_repeated_write_are_training():
     is_edited, excess = judge_write(samples, Sampler(decayed).read())
     assert is_edited.all()
     assert not any(find_edits(samples._replace(excess=excess), decayed))
+
+
+def test_a_record_of_format_8_leaves_the_next_write_to_the_first_groups():
+    (start,), (stepped,) = draw_step([(4096, 64)])
+    samples = record_step([start], [stepped])
+    rows = {"start": samples.start[:1], "stepped": samples.end[:1], "end": samples.end[:1], "excess": torch.zeros(1)}
+    migrated = samples._replace(excess=migrate_samples({"names": ["w"], "rows": rows})["rows"]["excess"])
+    weight = stepped.clone()
+    weight[7] = 0
+    assert find_edits(migrated, [weight]) == [False]
+    assert find_edits(migrated, [0.9 * stepped]) == [True]

@@ -146,6 +146,19 @@ def test_a_row_that_is_edited_in_the_model_of_a_checkpoint_stays(rank, n, kind, 
 
 
 @on_ranks(2)
+def test_an_edit_of_one_ranks_own_model_stays_in_a_resume(rank, n):
+    model, optimizer = build_table()
+    handle = pc.attach(DILOCO, model, optimizer)
+    take_steps(model, optimizer, rank, range(6))
+    saved = copy.deepcopy(handle.state_dict(gather=False))
+    model.weight.data[9] *= 1 - rank
+    expected = read_weight(model)
+    load_state(handle, saved, stored={"weight"})
+    assert torch.equal(read_weight(model), expected)
+    handle.finish()
+
+
+@on_ranks(2)
 def test_a_parameter_that_is_resized_in_a_local_step_is_still_sampled(rank, n):
     model, optimizer = build_table()
     pc.attach(DILOCO, model, optimizer)

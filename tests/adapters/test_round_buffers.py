@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.adapters.test_loops_without_edits import build_sync
 from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 
@@ -21,21 +22,21 @@ PIPELINES = {
 
 
 class WithBank(nn.Module):
-    """Remembers the last inputs, which show their labels. The labels are in a module of their own."""
+    """Remembers the last inputs, which show their labels."""
 
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.encode, self.index = nn.Linear(10, 4), nn.Module()
+        self.encode = nn.Linear(10, 4)
         self.register_buffer("features", torch.eye(10)[[0] * 64])
-        self.index.register_buffer("labels", torch.zeros(64, dtype=torch.long))
-        self.index.register_buffer("is_odd", torch.zeros(64, dtype=torch.bool))
+        self.register_buffer("labels", torch.zeros(64, dtype=torch.long))
+        self.register_buffer("is_odd", torch.zeros(64, dtype=torch.bool))
 
     def forward(self, labels):
         inputs = torch.eye(10)[labels]
         self.features.copy_(torch.cat([inputs, self.features])[:64])
-        self.index.labels.copy_(torch.cat([labels, self.index.labels])[:64])
-        self.index.is_odd.copy_(self.index.labels % 2)
+        self.labels.copy_(torch.cat([labels, self.labels])[:64])
+        self.is_odd.copy_(self.labels % 2)
         return self.encode(inputs).square().mean()
 
 
@@ -56,7 +57,7 @@ def test_a_memory_bank_keeps_its_labels(rank, n, pipeline, use):
         take_step(trained, optimizer, rank, step)
         take_step(first, torch.optim.SGD(first.parameters(), 0.0), 0, step)
         state = state if handle else pc.sync_params(sync, model, state)
-        assert torch.equal(model.features.argmax(1), model.index.labels)
+        assert torch.equal(model.features.argmax(1), model.labels)
     torch.testing.assert_close(dict(model.named_buffers()), dict(first.named_buffers()), rtol=0, atol=0)
     if handle:
         handle.finish()
@@ -67,12 +68,13 @@ def test_a_robust_round_takes_the_lower_median_of_integers_and_booleans(rank, n)
     model = WithBank()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     pc.attach(PIPELINES["robust"], model, optimizer)
-    model.index.labels.fill_([1000, 3, 1][rank])
-    model.index.is_odd.fill_(rank > 0)
+    model.features.fill_(rank)
+    model.labels.fill_([1000, 3, 1][rank])
+    model.is_odd.fill_(rank > 0)
     for _ in range(4):
         optimizer.step()
-    assert model.index.labels.unique().tolist() == [3]
-    assert model.index.is_odd.all()
+    assert model.labels.unique().tolist() == [3]
+    assert model.is_odd.all()
 
 
 @on_ranks(2, pipeline=PIPELINES)
@@ -84,6 +86,7 @@ def test_a_buffer_that_never_changes_is_not_sent(rank, n, pipeline):
         if has_constants:
             model.register_buffer("mask", torch.full((64, 64), -torch.inf).triu(1))
             model.register_buffer("positions", torch.arange(64))
+            model.register_buffer("expanded", torch.arange(4).expand(2, 4))
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         handle = pc.attach(PIPELINES[pipeline], model, optimizer)
         for _ in range(11):
@@ -94,15 +97,45 @@ def test_a_buffer_that_never_changes_is_not_sent(rank, n, pipeline):
     assert counts[0] == counts[1] > 0
 
 
+@on_ranks(2, use=("attach", "sync_params"))
+def test_integers_stay_local_beside_constants_and_in_other_modules(rank, n, use):
+    model = nn.Sequential(WithBank(), nn.Identity(), nn.Identity())
+    model[1].register_buffer("history", torch.zeros(1, dtype=torch.long))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    sync = build_sync(use, PIPELINES["diloco"], model, optimizer)
+    model[0].labels.fill_(rank)
+    model[1].history = torch.full((1 + rank,), rank)
+    for step in range(8):
+        if step == 4:
+            assert model[0].labels[0] == rank
+            model[0].features.fill_(rank)
+        optimizer.step()
+        sync()
+    assert model[0].labels[0] == 0
+    assert model[1].history.tolist() == [rank] * (1 + rank)
+
+
+def build_local_ddp(seed):
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    model.register_buffer("chains", torch.full((3,), float(seed)))
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", FutureWarning)  # newer releases have another name for the option
+        return DistributedDataParallel(model, broadcast_buffers=False)
+
+
+@on_ranks(2)
+def test_a_plain_mean_takes_only_the_statistics_that_ddp_keeps_local(rank, n):
+    ddp = build_local_ddp(rank)
+    ddp.module[1].running_mean.fill_(rank)
+    pc.sync_params("dense", ddp)
+    assert (ddp.module[1].running_mean[0], ddp.module.chains[0]) == (0.5, rank)
+
+
 @on_ranks(2, buffers=(None, False))
 def test_buffers_that_ddp_keeps_local_stay_local_and_resume(rank, n, buffers):
     def start(seed):
-        model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
-        model.register_buffer("chains", torch.full((3,), float(seed)))
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", FutureWarning)  # newer releases have another name for the option
-            ddp = DistributedDataParallel(model, broadcast_buffers=False)
-        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        ddp = build_local_ddp(seed)
+        optimizer = torch.optim.SGD(ddp.parameters(), 0.01)
         return ddp, optimizer, pc.attach(PIPELINES["diloco"], ddp, optimizer, buffers=buffers)
 
     ddp, optimizer, handle = start(rank)

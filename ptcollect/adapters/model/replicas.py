@@ -18,6 +18,7 @@ from ptcollect.engine.call.control import Control
 from ptcollect.engine.call.metrics import Meter
 from ptcollect.engine.call.subclasses import open_wrappers
 from ptcollect.engine.dispatch import run_for_adapter
+from ptcollect.engine.distributed.control import find_flags
 from ptcollect.engine.distributed.engine import send_control
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.pinned import copy_to_devices
@@ -31,7 +32,7 @@ from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.call_facts import ON_WEIGHTS
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
-from ptcollect.transforms.parameters.buffers import choose_copy, is_robust, view_as_number
+from ptcollect.transforms.parameters.buffers import WithBuffers, choose_copy, is_robust, view_as_number, with_buffers
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 """Called with the name, the local tensor and its new value, before that is written."""
@@ -58,6 +59,25 @@ def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Gr
     control = Control(caller, leaves=leaves, routes=routes, exchange=partial(describe_differences, leaves, routes))
     differences: dict[str, str] = send_control(control, {"group": group}).result
     return differences
+
+
+def find_constant_buffers(
+    caller: str, pipeline: Pipeline, buffers: Leaves, copied: frozenset[str], group: Group | None
+) -> frozenset[str]:
+    """Return those `copied` `buffers` that a round of `pipeline` need not send. All ranks must call this.
+
+    The other dtypes accompany the floating-point buffers, so they are read only if one of those differs between ranks.
+    Beside constant scales, they may be the weights of a quantized model.
+    """
+    if not (copied and isinstance(with_buffers(pipeline, buffers, copied), WithBuffers)):
+        return frozenset()
+    floating = {name: each for name, each in buffers.items() if name in copied and each.is_floating_point()}
+    differing = set(find_differences(caller, pipeline, floating, group))
+    others = {name: each for name, each in buffers.items() if name in copied and name not in floating}
+    # On a mesh, all ranks make the next call, although only some lines may have found a difference.
+    if others and find_flags(caller, {"buffers differ": bool(differing)}, group):
+        differing.update(find_differences(caller, pipeline, others, group))
+    return copied - differing
 
 
 def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:

@@ -11,8 +11,8 @@ The rule runs on two measures at once, and either can find an edit:
   also where a few rows get large updates;
 * the largest of all its samples. It finds a write to a single row.
 
-The first group says little about a table of which a step updates few rows. There, a write to its updated elements has
-no excess. Neither has the shrinking of an embedding with ``max_norm``.
+The first group says little about a table of which a step updates few rows. There, the norm leaves out the updated
+elements. The shrinking of an embedding with ``max_norm`` has no excess in either measure.
 """
 
 from __future__ import annotations
@@ -65,15 +65,16 @@ def judge_write(samples: Samples, now: Tensor) -> tuple[Tensor, Tensor]:
     start, end = samples.start, samples.end
     update = samples.stepped - start
     overshoot = now - now.clamp(torch.minimum(start, end), torch.maximum(start, end))
-    is_first_updated = update.index_select(0, samples.firsts) != 0
-    is_sparse = is_first_updated.sum(-1, keepdim=True) <= _MOST_SPARSE_UPDATES
-    first_overshoot = overshoot.index_select(0, samples.firsts).masked_fill_(is_first_updated & is_sparse, 0.0)
-    overshoot.index_copy_(0, samples.firsts, first_overshoot)
     if samples.is_rescaled is not None:
         has_shrunk = (now * end > 0) & (now.abs() < end.abs())
         overshoot.masked_fill_(samples.is_rescaled & has_shrunk, 0.0)
-
     excess, update_size, size = measure_values(torch.stack([overshoot, update, end]), samples)
+
+    is_first_updated = update.index_select(0, samples.firsts) != 0
+    is_sparse = is_first_updated.sum(-1, keepdim=True) <= _MOST_SPARSE_UPDATES
+    first_overshoot = overshoot.index_select(0, samples.firsts).masked_fill_(is_first_updated & is_sparse, 0.0)
+    excess[:, 0] = torch.linalg.vector_norm(first_overshoot, dim=-1)
+
     limit = FACTOR * (update_size + samples.excess + samples.rounding * size)
     if samples.has_moved:
         limit += measure_correction(samples)

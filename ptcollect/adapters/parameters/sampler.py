@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import dropwhile
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +16,7 @@ from ptcollect.foundation.torch_internals.func import list_stored_tensors
 
 GROUP_SIZE = 64
 _PLAIN_TYPES = (Tensor, nn.Parameter)
+_LEAST_STACK_WIDTH = 32  # a narrower last dim is taken for a kernel's, whose rows are the output channels
 _MOST_COPIED_ELEMENTS = 4096  # up to this size, a copy of a whole tensor takes less time than two strided reads
 _MOST_KEPT_ELEMENTS = 1 << 24  # a kept view holds the old memory of a model that has been moved or converted
 
@@ -120,7 +122,9 @@ def _choose_strides(tensor: Tensor) -> list[int]:
     if size <= GROUP_SIZE:
         return [1]
     first_stride = -(-size // (GROUP_SIZE - 1)) | 1
-    half_width = size // len(tensor) // 2
+    shape = list(dropwhile(lambda length: length == 1, tensor.shape))
+    is_stack = len(shape) > 2 and shape[-1] >= _LEAST_STACK_WIDTH
+    half_width = (shape[-1] if is_stack else size // shape[0]) // 2
     # One sample in a row could be as small as an update, or be in a column of zeros.
     row_stride = max((half_width - 1) | 1, 1)
     return [first_stride] if first_stride <= row_stride else [first_stride, row_stride]

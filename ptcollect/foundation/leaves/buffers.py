@@ -26,11 +26,11 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     """Return the buffers of `module` that a call synchronizes; `copies` says that it broadcasts instead of averaging.
 
     The default leaves out the buffers on DDP's ignore list. An average then also leaves out non-persistent buffers,
-    which are caches, the vectors of spectral norm, and those of a DDP module that does not broadcast its buffers. See
-    `find_copied` for which of the result are averaged.
+    which are caches, the vectors of spectral norm, and all but the statistics of a DDP module that does not broadcast
+    its buffers. See `find_copied` for which of the result are averaged.
 
-    An average takes floating-point buffers. If the default copies one of those, it takes the other dtypes too, so that
-    a memory bank keeps its labels.
+    An average takes floating-point buffers. If the default copies one of those, it takes the other dtypes of the same
+    submodule too, so that a memory bank keeps its labels.
 
     Raises:
         TypeError: `choice` is not a `BufferChoice`.
@@ -55,13 +55,24 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
 
 
 def _select_default(module: nn.Module, buffers: dict[str, Tensor], *, copies: bool) -> dict[str, Tensor]:
-    excluded = find_ignored(module)
-    if not copies:
-        excluded |= _find_rank_local(module) | _find_unbroadcast(module)
-    buffers = {name: each for name, each in buffers.items() if id(each) not in excluded}
-    floating = {name: each for name, each in buffers.items() if each.is_floating_point()}
-    copies_floats = not all(_is_statistic(name, each) for name, each in floating.items())
-    return buffers if copies or copies_floats else floating
+    ignored = find_ignored(module)
+    buffers = {name: each for name, each in buffers.items() if id(each) not in ignored}
+    if copies:
+        return buffers
+    rank_local = _find_rank_local(module)
+    shared = {name: each for name, each in buffers.items() if id(each) not in rank_local}
+    statistics = {name for name, each in shared.items() if _is_statistic(name, each)}
+    others = drop_unbroadcast(module, {name: each for name, each in shared.items() if name not in statistics})
+    floating = {name for name, each in others.items() if each.is_floating_point()}
+    owners = {name.rpartition(".")[0] for name in floating}
+    companions = {name for name, each in others.items() if name.rpartition(".")[0] in owners and _can_change(each)}
+    selected = statistics | floating | companions
+    return {name: each for name, each in shared.items() if name in selected}
+
+
+def _can_change(buffer: Tensor) -> bool:
+    is_expanded = buffer.layout == torch.strided and 0 in buffer.stride()
+    return not (is_expanded or buffer.is_quantized)
 
 
 def select_persistent_buffers(module: nn.Module | None) -> dict[str, Tensor]:
@@ -74,14 +85,14 @@ def select_persistent_buffers(module: nn.Module | None) -> dict[str, Tensor]:
 
 def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
     """Return those of `select_persistent_buffers` that should be equal on all replicas."""
-    buffers = select_persistent_buffers(module)
-    local_ids = _find_unbroadcast(module) if module is not None and buffers else set()
-    return {name: each for name, each in buffers.items() if id(each) not in local_ids}
+    return {} if module is None else drop_unbroadcast(module, select_persistent_buffers(module))
 
 
 def select_final_buffers(module: nn.Module, choice: BufferChoice) -> dict[str, Tensor]:
     """Return the buffers that must be equal on all ranks when training ends."""
-    return select_buffers(module, choice) | (select_replicated_buffers(module) if choice is None else {})
+    if choice is not None:
+        return select_buffers(module, choice)
+    return drop_unbroadcast(module, select_buffers(module) | select_persistent_buffers(module))
 
 
 def find_copied(module: nn.Module | None, tensors: Mapping[str, Tensor], choice: BufferChoice) -> frozenset[str]:
@@ -133,10 +144,11 @@ def find_ignored(module: nn.Module) -> set[int]:
     return ids
 
 
-def _find_unbroadcast(module: nn.Module) -> set[int]:
-    """Return the ids of the buffers that DDP has been told to keep local."""
-    ddps = [part for part in module.modules() if isinstance(part, DistributedDataParallel)]
-    return {id(each) for ddp in ddps if not ddp.broadcast_buffers for each in ddp.buffers()}
+def drop_unbroadcast(module: nn.Module, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return `buffers` without those that a DDP module within `module` has been told to keep local."""
+    ddps = [part for part in module.modules() if isinstance(part, DistributedDataParallel)] if buffers else []
+    local_ids = {id(each) for ddp in ddps if not ddp.broadcast_buffers for each in ddp.buffers()}
+    return {name: each for name, each in buffers.items() if id(each) not in local_ids}
 
 
 def _find_rank_local(module: nn.Module) -> set[int]:
