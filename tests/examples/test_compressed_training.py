@@ -7,7 +7,9 @@ compression is covered by tests/transforms/test_error_feedback.py.
 
 from __future__ import annotations
 
+import functools
 import sys
+from collections.abc import Callable
 
 import compressed_digits
 import pytest
@@ -21,25 +23,25 @@ LOSING_MUCH = ["topk(1 %)", "low_rank(2)"]  # the error of int8 and int4 is too 
 
 
 @pytest.fixture(scope="module")
-def trained() -> dict[str, Training]:
+def trained() -> Callable[[str], Training]:
+    """Return a function that trains with the named pipeline, once for all tests."""
     digits = Digits.load()
-    names = ["dense", *(f"{name} + EF" for name in LOSING_MUCH), "topk(1 %)"]
-    return {name: train(PIPELINES[name], digits, STEPS, Simulated) for name in names}
+    return functools.cache(lambda name: train(PIPELINES[name], digits, STEPS, Simulated))
 
 
-def test_dense_training_exceeds_95_percent_accuracy(trained: dict[str, Training]):
-    assert trained["dense"].accuracy > 0.95
+def test_dense_training_exceeds_95_percent_accuracy(trained: Callable[[str], Training]):
+    assert trained("dense").accuracy > 0.95
 
 
 @pytest.mark.parametrize("name", LOSING_MUCH)
-def test_compression_with_error_feedback_is_as_accurate_as_dense(trained: dict[str, Training], name: str):
-    assert trained[f"{name} + EF"].accuracy >= trained["dense"].accuracy - ONE_POINT
-    assert trained[f"{name} + EF"].curve[-1] <= 1.1 * trained["dense"].curve[-1]
+def test_compression_with_error_feedback_is_as_accurate_as_dense(trained: Callable[[str], Training], name: str):
+    assert trained(f"{name} + EF").accuracy >= trained("dense").accuracy - ONE_POINT
+    assert trained(f"{name} + EF").curve[-1] <= 1.1 * trained("dense").curve[-1]
 
 
-def test_topk_without_error_feedback_fails_visibly(trained: dict[str, Training]):
-    assert trained["topk(1 %)"].accuracy < trained["dense"].accuracy - 5 * ONE_POINT
-    assert trained["topk(1 %)"].curve[-1] > 5 * trained["dense"].curve[-1]
+def test_topk_without_error_feedback_fails_visibly(trained: Callable[[str], Training]):
+    assert trained("topk(1 %)").accuracy < trained("dense").accuracy - 5 * ONE_POINT
+    assert trained("topk(1 %)").curve[-1] > 5 * trained("dense").curve[-1]
 
 
 @pytest.mark.parametrize(
