@@ -12,8 +12,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from ptcollect.adapters.checks.sampler import is_watchable, view_elements
 from ptcollect.adapters.checks.samples import is_samplable
-from ptcollect.adapters.parameters.sampler import is_watchable, view_elements
 from ptcollect.foundation.leaves.buffers import select_persistent_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.modules import list_own_tensors, parameters_of

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.checks.sampler import Sampler
 from ptcollect.adapters.optimizer_settings import list_setting_keys
-from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.checksums import compute_ordered_checksum
 from ptcollect.foundation.leaves.dtensors import local

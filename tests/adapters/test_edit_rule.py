@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
+from ptcollect.adapters.checks.sampler import Sampler
 from ptcollect.adapters.parameters.edit_rule import Samples, judge_write, measure_values
-from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.migrations.edits import migrate_samples
 
 SHAPES = [(3,), (65,), (5000,), (7, 3), (40, 40), (4096, 64), (301, 767), (9000, 2), (130, 3, 5, 5), (2, 9000)]

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import ptcollect as pc
+from ptcollect.adapters.checks.sampler import Sampler
 from ptcollect.adapters.parameters import edit_rounds
-from ptcollect.adapters.parameters.sampler import Sampler
 from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 
 import ptcollect as pc
-from ptcollect.adapters.parameters.sampler import Sampler
+from ptcollect.adapters.checks.sampler import Sampler
 from tests.adapters.test_edits import DILOCO, EVERY, build_model, flatten, prune, run_backward
 from tests.support.ranks import on_ranks
 

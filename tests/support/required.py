@@ -83,7 +83,9 @@ NEVER_THINNED = (
 
 RANDOM_PROGRAMS = {"random_programs": 1, "timing/test_interleavings.py": 1}
 
-IN_CI = IN_MAKE_TEST | RANDOM_PROGRAMS | dict.fromkeys(NEVER_THINNED, ALL)
+ACCURACY = {"examples/test_compressed_training.py::test_compression_with_error_feedback_is_as_accurate_as_dense": 1}
+
+IN_CI = IN_MAKE_TEST | RANDOM_PROGRAMS | ACCURACY | dict.fromkeys(NEVER_THINNED, ALL)
 
 ON_STANDINS = {
     "cuda/test_graphs.py::test_replays_of_a_compressed_step_equal_eager_steps_and_launch_as_much": 1,

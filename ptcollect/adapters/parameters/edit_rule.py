@@ -22,7 +22,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ptcollect.adapters.parameters.sampler import GROUP_SIZE
+from ptcollect.adapters.checks.sampler import GROUP_SIZE
 
 FACTOR = 2  # a smaller write harms no more than a few noisy updates
 _MOST_SPARSE_UPDATES = GROUP_SIZE // 4  # in the first group

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from ptcollect.adapters.checks.sampler import Sampler
 from ptcollect.adapters.holders import hold_handle, release_handle
 from ptcollect.adapters.parameters.edit_rounds import EditCosts, EditRounds, has_global_weights
 from ptcollect.adapters.parameters.edit_rule import measure_values
 from ptcollect.adapters.parameters.loop_edits import LoopEdits
-from ptcollect.adapters.parameters.sampler import Sampler
 from ptcollect.engine.distributed.engine import release_prefetched
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import RunOptions

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import nn
 
+from ptcollect.adapters.checks.sampler import is_watchable
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.edits import Edits
-from ptcollect.adapters.parameters.sampler import is_watchable
 from ptcollect.foundation.leaves.tree import Leaves
 
 
