@@ -12,6 +12,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Options, RunOptions, refuse_unknown_options
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals.func import in_transform
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
 
@@ -39,8 +40,8 @@ def as_torchopt(pipeline: Pipeline | str, **options: Unpack[RunOptions]) -> Grad
 
     Returns:
         A named tuple of ``init(params)`` and ``update(updates, state, params=None, inplace=True)``. The state is that
-        of `pipeline`, so save it with `consolidate`. ``inplace`` has no effect; ``donate=True`` lets the pipeline
-        overwrite the updates.
+        of `pipeline`, so save it with `consolidate`. With ``inplace``, the result is a constant under plain autograd.
+        ``donate=True`` lets the pipeline overwrite the updates.
 
     Raises:
         PipelineError: `pipeline` works on parameters.
@@ -67,4 +68,7 @@ class _Step:
         return self.pipeline.init(params)
 
     def update(self, updates: Any, state: State, params: Any = None, *, inplace: bool = True) -> tuple[Any, State]:
-        return self.pipeline.update(updates, state, params, **self.options)
+        options = self.options
+        if inplace and not in_transform():  # the parameters would keep the history of every step's update
+            options = RunOptions(differentiable=False) | options
+        return self.pipeline.update(updates, state, params, **options)

@@ -15,11 +15,11 @@ from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional import compiled, traced
 from ptcollect.engine.functional.captures import end_watch, start_watch
 from ptcollect.engine.functional.derivatives import attach_derivative
-from ptcollect.engine.functional.ranks import active_ranks
+from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.traced import has_tangent, map_tensors
-from ptcollect.foundation.options import RunOptions
+from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_fake_mode, in_make_fx, in_transform, may_be_traced
@@ -44,6 +44,9 @@ class Dispatcher(Engine):
         if outcome.record is None:
             return outcome.tree, outcome.state
         return attach_derivative(pipeline, tree, state, outcome), outcome.state
+
+    def bind_axes(self, group: Group | None) -> Group | None:
+        return choose_group(group, names_axis=True)
 
     def start(self, pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions) -> Pending:
         if in_stage.get():

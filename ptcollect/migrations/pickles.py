@@ -33,6 +33,8 @@ _MOVED = {
     "reducers.reducer:Reducer": "reducers.factory:Reducer",
     "topologies.topology:Part": "migrations.pickles:_Unused",
     "topologies.topology:Turn": "migrations.pickles:_Unused",
+    # Functions
+    "engine.functional.moves:axis_index": "engine.functional.axes:axis_index",
     # Links, plans and simulations
     "interpreters.planning.cluster:Cluster": "engine.simulation.cluster:Cluster",
     "interpreters.planning.link:Link": "engine.simulation.link:Link",

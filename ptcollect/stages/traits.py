@@ -25,6 +25,10 @@ class Traits(Generic[P]):
         self.direct_calls = 0
         self.has_capture = False
         """Whether custom code reads a tensor with a derivative beside its arguments; see `start_watch`."""
+        self.canonical_text = ""
+        """The result of `canonical_once`, once it has been asked for."""
+        self.describe_state: Any = None
+        """A cached `_describe_initial_state`. The user's code may hold tensors, so such a pipeline has its own."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Start anew in a copy of a custom pipeline, whose pickle thus names no internal class."""
@@ -75,6 +79,11 @@ class Traits(Generic[P]):
     def mesh_dims(self) -> frozenset[str]:
         """The mesh dims that stages name."""
         return frozenset({stage.engine_hints.mesh_dim for stage in self._pipeline.all_stages()} - {None})
+
+    @cached_property
+    def names_axis(self) -> bool:
+        """Whether a stage or a collective names a mesh dim."""
+        return bool(self.mesh_dims) or any(stage.axis is not None for stage in self.senders)
 
     @cached_property
     def has_stage_for_weights(self) -> bool:

@@ -53,10 +53,11 @@ def test_a_custom_reducer_runs_between_the_replicas_of_hsdp(rank, n):
 
 @needs_torch("2.9", "pipelines between FSDP2's shards")
 @on_ranks(2)
-def test_a_custom_reducer_that_is_replaced_between_shards_warns(rank, n):
+def test_a_custom_reducer_between_shards_raises(rank, n):
     model = fully_shard(nn.Linear(4, 2), mesh=init_device_mesh("cpu", (n,)))
-    with pytest.warns(RuntimeWarning, match=r"rounded_avg\(\) is never called between shards.*group="):
-        pc.attach(rounded_avg(), model).remove()
+    with pytest.raises(pc.PipelineError, match=r"rounded_avg\(\) cannot run between shards.*group=.*average\(\)"):
+        pc.attach(rounded_avg(), model)
+    pc.attach(pc.average(), model).remove()
 
 
 def assert_later_layers_are_sent_early(model, pipeline):

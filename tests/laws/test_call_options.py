@@ -175,7 +175,7 @@ def test_missing_or_unknown_mesh_axis_raises():
             pc.simulate(factory(), inputs, axes=axes)
         with pytest.raises(pc.PipelineError, match=all_of(factory.__name__, "'lokal'", "'node', 'local'")):
             pc.simulate(factory(axis="lokal"), inputs, axes=axes)
-        with pytest.raises(pc.PipelineError, match=all_of(factory.__name__, "'node'", "leave axis out")):
+        with pytest.raises(pc.PipelineError, match=all_of(factory.__name__, "'node'", "Pass the DeviceMesh as group=")):
             pc.simulate(factory(axis="node"), inputs)
     with pytest.raises(ValueError, match=all_of("require 4 ranks", "got 3 trees")):
         pc.simulate(pc.ring_reduce(axis="node"), inputs[:3], axes=axes)

@@ -331,7 +331,7 @@ def check_no_open_pass(passes: Sequence[Arrivals]) -> None:
             "this pipeline call would deadlock: an earlier call on the same process group is waiting for gradients "
             "that are still expected from backward; make this call after backward, or on another group, such as one "
             "from dist.new_group(). The backward pass of a differentiable call, such as all_gather, always needs "
-            "another group"
+            "another group. If the result of that call is only logged, detach() its input instead"
         )
 
 

@@ -26,5 +26,6 @@ def explain_nested_call(name: str) -> PipelineError:
         f"{name} was called inside a stage, which can communicate only through its arguments. In a @pc.transform, "
         "write await reduce(tree) for a mean, or await context.all_reduce(x) for a sum. In a @pc.reducer, write await "
         "comm.all_gather(x), comm.all_to_all(x) or comm.exchange(...). A map cannot communicate, so make it one of "
-        "those two. To run pipelines one after the other, write chain(first, second)"
+        "those two. Nor can a schedule, so call the mean outside of it. To run pipelines one after the other, write "
+        "chain(first, second)"
     )

@@ -44,7 +44,7 @@ from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.leaves.cuda_graphs import build_capture_error, is_capture_error
 from ptcollect.foundation.leaves.dtensors import is_dtensor, list_shard_dims, shard_of
 from ptcollect.foundation.leaves.events import is_capturing
-from ptcollect.foundation.leaves.history import select_computed, select_variables
+from ptcollect.foundation.leaves.history import select_activations, select_variables
 from ptcollect.foundation.leaves.patterns import has_name
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, name_leaves, refuse_empty
 from ptcollect.foundation.options import Options
@@ -207,9 +207,9 @@ class CallSteps:
         """Return the leaves whose results depend on a history here. The peers' results then get one too."""
         if self.options.weight_variable is not None:
             return frozenset(leaves)
-        if self.options.params is not None and select_computed(name_leaves(self.options.params)):
+        if self.options.params is not None and select_activations(name_leaves(self.options.params)):
             return frozenset(leaves)
-        select = select_variables if self.pipeline._traits.differentiates_parameters else select_computed
+        select = select_variables if self.pipeline._traits.differentiates_parameters else select_activations
         return frozenset(select(leaves | dict(structure.subclasses)))
 
     def _build_context(self, step: int, structure: Structure) -> Context:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ptcollect.engine.call.caller import AUXILIARY
 from ptcollect.engine.distributed import engine
-from ptcollect.engine.functional.ranks import active_ranks
+from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import wide_dtype
@@ -75,7 +75,7 @@ def all_gather(
     tensor([1, 2, 3, 4])
     """
     tiled = read_boolean("all_gather(tiled=...)", tiled)
-    options = RunOptions(group=group)
+    options = RunOptions(group=choose_group(group, names_axis=axis is not None))
     if differentiable is not None:
         options["differentiable"] = differentiable
     with torch.autocast("cpu", enabled=False):  # its `cat` and `stack` reject the other 16-bit dtype

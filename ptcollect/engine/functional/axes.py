@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.engine.distributed.process_groups import axes_of
-from ptcollect.engine.functional.ranks import VirtualRanks, active_ranks
+from ptcollect.engine.functional.ranks import VirtualRanks, active_ranks, choose_group
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group, Options
@@ -78,6 +78,7 @@ def _locate_rank(
     if (simulated or virtual) and group is not None:
         raise PipelineError(f"{function}: the ranks of pc.vmap and of simulate have no process group; pass group=None")
     if virtual is None:
+        group = choose_group(group, names_axis=axis is not None)
         context = Context(simulated or axes_of(Options.read({"group": group}).group))
     else:
         context = Context(virtual.locate_rank())

@@ -282,7 +282,9 @@ class _Collective(torch.autograd.Function):
 
 def _map_derivative(ctx: Any, kind: str, vectors: Sequence[Tensor]) -> tuple[Tensor | None, ...]:
     operation = ctx.operation.differentiate(kind, [ctx.operation.paths[index] for index in ctx.floating])
-    results = run_collective(operation, ctx.saved_tensors[0], [vectors[index].contiguous() for index in ctx.floating])
+    floating = [vectors[index] for index in ctx.floating]
+    dense = [vector.to_dense() if vector.is_sparse else vector.contiguous() for vector in floating]
+    results = run_collective(operation, ctx.saved_tensors[0], dense)
     return tuple(map(dict(zip(ctx.floating, results, strict=True)).get, range(len(vectors))))
 
 

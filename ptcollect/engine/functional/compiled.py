@@ -132,7 +132,8 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any], 
                 f"containers that are registered with optree or torch's pytree, or {_OUTSIDE}"
             )
     tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
-    has_history = any(takes_parameters or leaf is options.get("weight") or not leaf.is_leaf for leaf in tracked)
+    weights = [leaf for leaf in tracked if isinstance(leaf, torch.nn.Parameter) and leaf is not options.get("weight")]
+    has_history = len(tracked) > (0 if takes_parameters else len(weights))
     if has_history and differentiable is None:
         return (
             "an input requires grad, but a pipeline call in a compiled graph has no derivative; to log its result, "

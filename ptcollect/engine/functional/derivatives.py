@@ -26,7 +26,7 @@ from ptcollect.foundation.leaves.history import (
     read_cotangents,
     refuse_backward,
     replace_leaves,
-    select_computed,
+    select_activations,
     select_differentiable,
     select_variables,
 )
@@ -126,7 +126,7 @@ def _list_other_sources(record: Record | None) -> list[Tensor]:
     if record.options.weight_variable is not None:
         sources.append(record.options.weight_variable)
     if record.options.params is not None:
-        sources += select_computed(name_leaves(record.options.params)).values()
+        sources += select_activations(name_leaves(record.options.params)).values()
     return sources
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.engine.distributed.process_groups import axes_of
-from ptcollect.engine.functional.ranks import active_ranks
+from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import Leaves, Structure, flatten
@@ -91,6 +91,7 @@ def _flatten_plain(tree: object, caller: str) -> tuple[Leaves, Structure]:
 
 def _locate_rank(group: Group | None, axis: str | None, caller: str) -> Axis:
     virtual = active_ranks.get()
+    group = choose_group(group, names_axis=axis is not None)
     context = Context(axes_of(group) if virtual is None else virtual.locate_rank())
     return context.axes[context.axis(axis, caller)]
 

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import importlib.util
 import io
+import math
 import multiprocessing
 import os
 import pickle
@@ -17,7 +18,7 @@ import threading
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
@@ -26,6 +27,7 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.device_mesh import init_device_mesh
 
 from ptcollect.engine.distributed import engine
 from ptcollect.errors import PeerLostError, PipelineError
@@ -42,7 +44,9 @@ _GRACE_SECONDS = 5.0
 """How long to wait for the error of a rank that its peers have reported lost."""
 
 
-def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Callable[P, list[R]]:
+def spmd(
+    fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0, axes: Mapping[str, int] | None = None
+) -> Callable[P, list[R]]:
     """Run a per-rank function on local processes, from a script or a notebook.
 
     Each process has one thread, a default gloo group on loopback, and ``RANK``, ``LOCAL_RANK`` and ``WORLD_SIZE`` set.
@@ -57,11 +61,14 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
         fn: the per-rank function; its result must be picklable.
         ranks: the number of processes, from 1 to 256.
         timeout: seconds for the whole run; None: no limit.
+        axes: the dims of a mesh and their sizes, as for `vmap`. `fn` runs inside ``with mesh:``, so a call that names
+            an axis needs no ``group=``.
 
     Returns:
         A function that takes the arguments of `fn` and returns each rank's result, in rank order.
 
     Raises:
+        ValueError: the sizes of `axes` do not multiply to `ranks`.
         Exception: the exception that a rank raised, with that rank's traceback as its cause.
         PeerLostError: a rank's process died.
         TimeoutError: some ranks had not returned in time; the message names them.
@@ -77,11 +84,14 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
     if whole_number("spmd(ranks)", ranks) > MAX_RANKS:
         raise ValueError(f"spmd(ranks): expected at most {MAX_RANKS} processes, got {ranks}; use pc.vmap for more")
     seconds = float("inf") if timeout is None else positive("spmd(timeout=...)", timeout)
+    sizes = {name: whole_number(f"spmd(axes={{{name!r}: ...}})", size) for name, size in (axes or {}).items()}
+    if sizes and math.prod(sizes.values()) != ranks:
+        raise ValueError(f"spmd: axes {sizes} require {math.prod(sizes.values())} ranks, got {ranks}")
 
     def run_on_all(*args: P.args, **kwargs: P.kwargs) -> list[R]:
         # A fork inherits the last two, and a spawned rank must not differ from it.
         settings = torch.get_rng_state(), torch.get_default_dtype(), torch.is_grad_enabled()
-        job: Any = functools.partial(fn, *args, **kwargs), *settings
+        job: Any = functools.partial(fn, *args, **kwargs), sizes, *settings
         obstacle = _find_fork_obstacle(job)
         context = multiprocessing.get_context("spawn" if obstacle else "fork")
         job = _pickle_job(job, obstacle) if obstacle else job
@@ -240,7 +250,7 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
         for _, name in socket.if_nameindex():
             if name in ("lo", "lo0"):
                 os.environ["GLOO_SOCKET_IFNAME"] = name
-        function, random_state, default_dtype, has_grad = pickle.loads(job) if isinstance(job, bytes) else job
+        function, sizes, random_state, default_dtype, has_grad = pickle.loads(job) if isinstance(job, bytes) else job
         torch.set_rng_state(random_state)
         torch.set_default_dtype(default_dtype)
         torch.set_grad_enabled(has_grad)
@@ -248,7 +258,9 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
         file_store = dist.FileStore(os.fsencode(store), ranks)  # type: ignore[attr-defined, arg-type]
         file_store.set_timeout(dist.constants.default_pg_timeout)  # as torch does for a URL
         dist.init_process_group("gloo", store=file_store, rank=rank, world_size=ranks)
-        answer = dump_tensors(("", function()))  # by value: shared memory would end with this process
+        mesh = init_device_mesh("cpu", tuple(sizes.values()), mesh_dim_names=tuple(sizes)) if sizes else None
+        with mesh or contextlib.nullcontext():
+            answer = dump_tensors(("", function()))  # by value: shared memory would end with this process
         engine._end_all()  # as at a normal exit: a peer that still waits for this rank gets an error
     except BaseException as error:
         answer = _pickle_error(error)

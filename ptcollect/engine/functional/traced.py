@@ -81,7 +81,7 @@ def _refuse_request(request: Request[Any], task: Task) -> NoReturn:
 def _refuse_copies_without_history(stage_states: StageStates) -> None:
     if any(tensor in copies_without_history for tensor in split_tensors(stage_states)[0]):
         raise PipelineError(
-            "this call is differentiable, but its state is a constant copy of weights that autograd has computed; pass "
+            "this call is differentiable, but its state is a constant copy of tensors that require grad; pass "
             "differentiable=True to init too, or differentiable=False if the state is meant to be a constant"
         )
 

@@ -164,8 +164,8 @@ def simulate(
 
 
 def _refuse_derivatives(results: list[Any], inputs: Any, weights: Any) -> None:
-    """If autograd has computed one of the `inputs`, replace the `results` with ones whose backward pass raises."""
-    variables = [tensor for tensor in split_tensors(inputs)[0] if tensor.grad_fn is not None]
+    """If one of the `inputs` has a derivative, replace the `results` with ones whose backward pass raises."""
+    variables = [x for x in split_tensors(inputs)[0] if x.requires_grad and not isinstance(x, torch.nn.Parameter)]
     variables += [tensor for tensor in split_tensors(weights)[0] if tensor.requires_grad]
     if variables:
         reason = "backward has reached a result of simulate, which has no derivative; use pc.vmap, or detach its input"

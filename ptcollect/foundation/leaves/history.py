@@ -1,4 +1,4 @@
-"""Finds the leaves that autograd has computed, and gives the results of a call a node in its graph."""
+"""Finds the leaves that have a derivative, and gives the results of a call a node in its graph."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import optree
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ptcollect.errors import PipelineError
@@ -23,9 +23,12 @@ def select_variables(leaves: Mapping[str, Any]) -> Leaves:
     return {path: leaf for path, leaf in leaves.items() if isinstance(leaf, Tensor) and leaf.requires_grad}
 
 
-def select_computed(leaves: Mapping[str, Any]) -> Leaves:
-    """Return the `leaves` that autograd has computed. A bare parameter is not among them."""
-    return {path: leaf for path, leaf in leaves.items() if isinstance(leaf, Tensor) and leaf.grad_fn is not None}
+def select_activations(leaves: Mapping[str, Any]) -> Leaves:
+    """Return the `leaves` that require grad, apart from instances of ``nn.Parameter``.
+
+    Having no ``grad_fn`` does not make a tensor a weight: reentrant checkpointing detaches the inputs of its block.
+    """
+    return {path: leaf for path, leaf in select_variables(leaves).items() if not isinstance(leaf, nn.Parameter)}
 
 
 def select_differentiable(leaves: Mapping[str, Any]) -> Leaves:
@@ -58,14 +61,14 @@ def begin_node(ctx: Any, results: Leaves) -> tuple[Tensor, ...]:
 
 
 def read_cotangents(ctx: Any, given: Sequence[Tensor | None]) -> list[Tensor]:
-    """Return the cotangents with zeros for the missing ones, or none at all if the loss uses no result.
+    """Return the dense cotangents with zeros for the missing ones, or none at all if the loss uses no result.
 
     Autograd also visits a logged result, if it has passed through one node with the loss, as under DDP.
     """
     if all(cotangent is None for cotangent in given):
         return []
     return [
-        torch.zeros(shape, dtype=dtype, device=device) if cotangent is None else cotangent
+        torch.zeros(shape, dtype=dtype, device=device) if cotangent is None else cotangent.to_dense()
         for cotangent, (shape, dtype, device) in zip(given, ctx.kinds, strict=True)
     ]
 

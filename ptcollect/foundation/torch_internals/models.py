@@ -336,3 +336,9 @@ def wrap_replicate_forward(ddp: Any, around: Callable[..., Any]) -> ExitStack:
 def _find_replicate_states(model: torch.nn.Module) -> list[tuple[torch.nn.Module, Any]]:
     api = sys.modules.get("torch.distributed._composable.replicate")  # not imported unless the program uses it
     return [(each, api.replicate.state(each)) for each in model.modules() if isinstance(each, api.DDP)] if api else []
+
+
+def get_current_mesh() -> Any:
+    """Return the DeviceMesh of this thread's innermost ``with mesh:``, or None."""
+    stack = torch.distributed.device_mesh._mesh_resources.mesh_stack
+    return stack[-1] if stack else None

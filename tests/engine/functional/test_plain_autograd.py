@@ -141,7 +141,7 @@ def test_collectives_other_than_a_mean_differentiate_a_bare_parameter(rank, n):
         lambda x: pc.all_gather(x, tiled=True).view(2, 2)[1 - rank],
     ]
     for route in routes:
-        weight = make_weight()
+        weight = torch.nn.Parameter(make_weight())
         (route(weight) * DATA[rank]).sum().backward()
         assert torch.equal(weight.grad, DATA[1 - rank])
     weight = make_weight()
@@ -228,7 +228,7 @@ def test_a_chosen_constant_has_no_derivative(constant):
 
 
 def test_the_mean_of_a_parameter_is_a_constant():
-    assert not MEAN(make_weight()).requires_grad
+    assert not MEAN(torch.nn.Parameter(make_weight())).requires_grad
 
 
 def test_a_logged_mean_acts_as_its_loss_does():

@@ -10,7 +10,6 @@ from torch.distributed.fsdp import fully_shard
 import ptcollect as pc
 from tests.adapters import layouts
 from tests.adapters.replicas import MEAN, assert_close, build_model, build_sgd, compute_loss
-from tests.support.copied_stages import direct_avg
 from tests.support.right_programs.loop import train, train_alone
 
 STEPS = range(4)
@@ -43,12 +42,6 @@ def discard_and_scale_sharded_gradients(rank, n):
         model.zero_grad()
     train(alone, build_sgd(alone), STEPS, after_backward=lambda: halve_gradients(alone), ranks=range(n))
     assert_close(model, alone, atol=0.01)
-
-
-def take_the_mean_with_a_custom_reducer(rank, n):
-    model = layouts.build("fsdp")
-    pc.attach(direct_avg(), model, optimizer := build_sgd(model))
-    assert_close(train(model, optimizer, STEPS), train_alone(steps=STEPS))
 
 
 def keep_an_ignored_parameter_on_each_rank(rank, n):
