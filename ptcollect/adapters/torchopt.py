@@ -12,7 +12,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Options, RunOptions, refuse_unknown_options
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.torch_internals.func import in_transform
+from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
 
@@ -69,6 +69,7 @@ class _Step:
 
     def update(self, updates: Any, state: State, params: Any = None, *, inplace: bool = True) -> tuple[Any, State]:
         options = self.options
-        if inplace and not in_transform():  # the parameters would keep the history of every step's update
-            options = RunOptions(differentiable=False) | options
+        is_traced = in_transform() or in_forward_ad()
+        if inplace and not is_traced:  # the parameters would keep the history of every step's update
+            options = {"differentiable": False, **options}
         return self.pipeline.update(updates, state, params, **options)

@@ -83,7 +83,7 @@ class Traits(Generic[P]):
     @cached_property
     def names_axis(self) -> bool:
         """Whether a stage or a collective names a mesh dim."""
-        return bool(self.mesh_dims) or any(stage.axis is not None for stage in self.senders)
+        return bool(self.mesh_dims) or any(getattr(stage, "axis", None) for stage in self.senders)
 
     @cached_property
     def has_stage_for_weights(self) -> bool:

@@ -6,6 +6,7 @@ import warnings
 import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -175,3 +176,24 @@ def test_a_module_without_parameters_may_still_be_averaged_or_broadcast(rank, n)
     normalizer.register_buffer("mean", torch.full((2,), 1.0 + rank))
     pc.sync_params(pc.broadcast(), normalizer)
     assert normalizer.mean.tolist() == [1.0] * 2
+
+
+@on_ranks(4)
+def test_the_lines_of_a_mesh_may_have_different_constants(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("stage", "data"))
+    model = WithBank()
+    if rank >= 2:
+        model.features.fill_(rank)
+        model.labels.fill_(rank)
+    pc.sync_params(pc.average(axis="data"), model, group=mesh)
+    assert (model.features[0, 1], model.labels[0]) == ((2, 2) if rank >= 2 else (0, 0))
+
+
+@on_ranks(2)
+def test_an_integer_goes_only_with_a_buffer_of_its_own_module(rank, n):
+    model = nn.Sequential(WithBank(), WithBank())
+    model[0].features.fill_(rank)
+    for bank in model:
+        bank.labels.fill_(rank)
+    pc.sync_params("dense", model)
+    assert [bank.labels[0] for bank in model] == [0, rank]

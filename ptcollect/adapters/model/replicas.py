@@ -20,6 +20,7 @@ from ptcollect.engine.call.subclasses import open_wrappers
 from ptcollect.engine.dispatch import run_for_adapter
 from ptcollect.engine.distributed.control import find_flags
 from ptcollect.engine.distributed.engine import send_control
+from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.pinned import copy_to_devices
 from ptcollect.foundation.leaves.tree import Leaves, flatten
@@ -66,18 +67,24 @@ def find_constant_buffers(
 ) -> frozenset[str]:
     """Return those `copied` `buffers` that a round of `pipeline` need not send. All ranks must call this.
 
-    The other dtypes accompany the floating-point buffers, so they are read only if one of those differs between ranks.
-    Beside constant scales, they may be the weights of a quantized model.
+    The other dtypes accompany the floating-point buffers of their module, so they are read only if one of those differs
+    between ranks. Beside constant scales, they may be the weights of a quantized model.
     """
     if not (copied and isinstance(with_buffers(pipeline, buffers, copied), WithBuffers)):
         return frozenset()
     floating = {name: each for name, each in buffers.items() if name in copied and each.is_floating_point()}
-    differing = set(find_differences(caller, pipeline, floating, group))
-    others = {name: each for name, each in buffers.items() if name in copied and name not in floating}
-    # On a mesh, all ranks make the next call, although only some lines may have found a difference.
-    if others and find_flags(caller, {"buffers differ": bool(differing)}, group):
-        differing.update(find_differences(caller, pipeline, others, group))
-    return copied - differing
+    differing = _find_differing_anywhere(caller, pipeline, floating, group)
+    owners = {name.rpartition(".")[0] for name in differing}
+    companions = {name: buffers[name] for name in copied - floating.keys() if name.rpartition(".")[0] in owners}
+    return copied - differing - _find_differing_anywhere(caller, pipeline, companions, group)
+
+
+def _find_differing_anywhere(caller: str, pipeline: Pipeline, tensors: Leaves, group: Group | None) -> set[str]:
+    """Return the names of the `tensors` that differ on any line of a mesh, because all lines must make one call."""
+    differences = find_differences(caller, pipeline, tensors, group)
+    if tensors and len(axes_of(group)) > 1:
+        return set(find_flags(caller, {name: name in differences for name in tensors}, group))
+    return set(differences)
 
 
 def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:

@@ -7,6 +7,7 @@ import weakref
 import pytest
 import torch
 from torch import nn
+from torch.autograd import forward_ad
 from torch.distributed.device_mesh import init_device_mesh
 from torch.utils.checkpoint import checkpoint
 
@@ -66,6 +67,13 @@ def test_backward_runs_if_one_line_of_a_mesh_is_frozen(rank, n, pipeline):
     assert rank < 2 or weight.grad.tolist() == [5, 5]
 
 
+@on_ranks(4)
+def test_a_constant_stays_one_beside_a_leaf_with_a_history_on_another_line(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("stage", "data"))
+    tree = {"statistic": torch.ones(()), "loss": 2 * torch.ones((), requires_grad=rank >= 2)}
+    assert not pc.average(axis="data")(tree, group=mesh)["statistic"].requires_grad
+
+
 @on_ranks(2, differentiable=(None, True))
 def test_a_sparse_cotangent_is_sent_dense(rank, n, differentiable):
     table = torch.ones(3, 2, requires_grad=True)
@@ -80,6 +88,11 @@ def test_an_in_place_update_of_torchopt_has_no_history(rank, n):
     grads = {"w": 2 * nn.Parameter(DATA[rank])}
     assert not update(grads, {})[0]["w"].requires_grad
     assert update(grads, {}, inplace=False)[0]["w"].requires_grad
+    with forward_ad.dual_level():
+        result, _ = update(forward_ad.make_dual(DATA[rank], DATA[rank].clone()), {})
+        assert forward_ad.unpack_dual(result).tangent.tolist() == [2, 3.5]
+    compiled = torch.compile(lambda x: update(x, {})[0], fullgraph=True, backend="eager")
+    assert compiled(DATA[rank]).tolist() == [2, 3.5]
 
 
 @on_ranks(2, has_state=(False, True))
