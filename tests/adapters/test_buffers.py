@@ -47,10 +47,10 @@ def test_finish_averages_running_statistics_and_copies_the_other_buffers(rank, n
 
 
 @on_ranks(2, is_weighted=(False, True))
-def test_a_round_copies_only_floating_point_buffers(rank, n, is_weighted):
+def test_a_round_copies_the_buffers_of_a_module_together(rank, n, is_weighted):
     model, optimizer, _ = start(MEAN, rank, weight=(lambda: 1.0 + rank) if is_weighted else None)
     optimizer.step()
-    assert (model.mask.tolist(), model.pointer) == ([1, 0, 0, 0], 10 + rank)
+    assert (model.mask.tolist(), model.pointer) == ([1, 0, 0, 0], 10)
     assert torch.equal(*gather_objects(model[1].running_var))
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import pickle
+import warnings
 import weakref
 
 import pytest
@@ -88,7 +89,8 @@ def test_an_in_place_update_of_torchopt_has_no_history(rank, n):
     grads = {"w": 2 * nn.Parameter(DATA[rank])}
     assert not update(grads, {})[0]["w"].requires_grad
     assert update(grads, {}, inplace=False)[0]["w"].requires_grad
-    with forward_ad.dual_level():
+    with forward_ad.dual_level(), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`torch.jit.script`")  # torch scripts its rules of forward mode
         result, _ = update(forward_ad.make_dual(DATA[rank], DATA[rank].clone()), {})
         assert forward_ad.unpack_dual(result).tangent.tolist() == [2, 3.5]
     compiled = torch.compile(lambda x: update(x, {})[0], fullgraph=True, backend="eager")
