@@ -132,8 +132,9 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any], 
                 f"containers that are registered with optree or torch's pytree, or {_OUTSIDE}"
             )
     tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
-    weights = [leaf for leaf in tracked if isinstance(leaf, torch.nn.Parameter) and leaf is not options.get("weight")]
-    has_history = len(tracked) > (0 if takes_parameters else len(weights))
+    has_activation = any(not isinstance(leaf, torch.nn.Parameter) for leaf in tracked)
+    has_learned_weight = any(leaf is options.get("weight") for leaf in tracked)
+    has_history = bool(tracked) if takes_parameters else has_activation or has_learned_weight
     if has_history and differentiable is None:
         return (
             "an input requires grad, but a pipeline call in a compiled graph has no derivative; to log its result, "
