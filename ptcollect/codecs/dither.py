@@ -17,12 +17,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec, multiply_scales
+from ptcollect.codecs.codec import Codec
 from ptcollect.foundation.value import fingerprint
 from ptcollect.kernels.dither_format import (
     HASH_FACTOR_1,
@@ -108,6 +110,9 @@ class Dithered(BlockCodec):
     def _salt(self) -> int:
         """31 bits that stand for the seed. They are a hash, so that close seeds do not share the phases of blocks."""
         return int.from_bytes(fingerprint(str(self.seed))[:4], "little") >> 1 if self.seed else 0
+
+    def _reseed(self, number: int) -> Codec:
+        return replace(self, seed=self.seed + number % 2**64)  # type: ignore[call-arg]  # all subclasses have it
 
     def _quantise_safely(self, rows: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Tensor]:
         if rows.dtype != torch.float32:

@@ -106,6 +106,9 @@ class _Rotated(Placing):
         inner = self.codec._adapt(to_weights=to_weights)
         return self if inner is self.codec else replace(self, codec=inner)
 
+    def _reseed(self, number: int) -> Codec:
+        return replace(self, codec=self.codec._reseed(number))
+
     def wire_bytes(self, numel: int) -> int:
         return self.codec.wire_bytes(numel)
 

@@ -71,10 +71,11 @@ def passes_check(form: Format, variant: gpu.Variant, device: torch.device, refer
 
 def passes_sum_check(form: Format, device: torch.device, reference: Reference) -> bool:
     """Return whether `gpu.sum_packets` is known to match the eager code bitwise on `device`."""
-    verdict = verdicts.get((device, form))
+    check = device, gpu.drop_arguments(form) if form.salt else form  # most steps have no seed, and save the copy
+    verdict = verdicts.get(check)
     if verdict is not None:
         return verdict
-    return _check_kernel(form, (device, form), lambda: _compare_sum(form, device, reference))
+    return _check_kernel(form, check, lambda: _compare_sum(form, device, reference))
 
 
 def _check_kernel(form: Format, check: Check, compare: Callable[[], bool]) -> bool:

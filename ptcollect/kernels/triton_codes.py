@@ -102,7 +102,7 @@ def _select_units(mode: tl.tensor, KIND: tl.constexpr, INVERTS: tl.constexpr) ->
 
 
 @triton.jit
-def _hash_blocks(distances: tl.tensor, largest: tl.tensor, SALT: tl.constexpr) -> tl.tensor:
+def _hash_blocks(distances: tl.tensor, largest: tl.tensor, salt: tl.tensor) -> tl.tensor:
     # Each distance counts 2 * column + 1 times. The parts add constants to a column, so their sum comes first.
     parts: tl.constexpr = distances.shape[0]
     lanes: tl.constexpr = distances.shape[2]
@@ -110,7 +110,7 @@ def _hash_blocks(distances: tl.tensor, largest: tl.tensor, SALT: tl.constexpr) -
     odd_numbers = 2 * tl.arange(0, lanes)[None, None, :] + 1
     weighted = tl.sum(distances * starts, 0, keep_dims=True) + tl.sum(distances, 0, keep_dims=True) * odd_numbers
     total = tl.sum(weighted, 2, keep_dims=True).to(tl.uint32)  # it wraps
-    mixed = total + (largest & (OCTAVE - 1)).to(tl.uint32) + SALT
+    mixed = total + (largest & (OCTAVE - 1)).to(tl.uint32) + salt.to(tl.uint32)
     mixed = (mixed ^ mixed >> 16) * HASH_FACTOR_1
     return (mixed ^ mixed >> 15) * HASH_FACTOR_2
 
@@ -164,7 +164,7 @@ def _finish_blocks(header: tl.tensor, codes: tl.tensor, largest: tl.tensor) -> t
 
 
 @triton.jit
-def _quantize_sqrt8(value: tl.tensor, NEAREST: tl.constexpr, SALT: tl.constexpr) -> tuple[tl.tensor, tl.tensor]:
+def _quantize_sqrt8(value: tl.tensor, NEAREST: tl.constexpr, salt: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
     """Return the header of each block of `value`, and its codes plus ROUNDER; see codecs/sqrt8.py."""
     sizes = _magnitude(value)
     largest = _find_largest(sizes)
@@ -172,7 +172,7 @@ def _quantize_sqrt8(value: tl.tensor, NEAREST: tl.constexpr, SALT: tl.constexpr)
     span = _find_largest(distances)
     mode = _limit_modes((span > SQRT8_SPAN_4).to(tl.int32) + (span > SQRT8_SPAN_8).to(tl.int32), largest, NEAREST)
     top = _round_top(largest, SQRT8_TOP_STEP, NEAREST)
-    phase = _choose_phases(_hash_blocks(distances, largest, SALT), largest, span == 0, 0.5, NEAREST)
+    phase = _choose_phases(_hash_blocks(distances, largest, salt), largest, span == 0, 0.5, NEAREST)
 
     codes = _round_to_codes(value * _divide(_select_units(mode, SQRT8, False), _to_float(top)), mode, phase)
     index = (phase * SQRT8_PHASES).to(tl.int32)
@@ -183,7 +183,7 @@ def _quantize_sqrt8(value: tl.tensor, NEAREST: tl.constexpr, SALT: tl.constexpr)
 
 @triton.jit
 def _quantize_narrow(
-    value: tl.tensor, KIND: tl.constexpr, NEAREST: tl.constexpr, SALT: tl.constexpr
+    value: tl.tensor, KIND: tl.constexpr, NEAREST: tl.constexpr, salt: tl.tensor
 ) -> tuple[tl.tensor, tl.tensor]:
     """Return the header of each block of `value`, as a float32, and its codes plus ROUNDER.
 
@@ -198,7 +198,7 @@ def _quantize_narrow(
     largest, opposite = tl.maximum(positive, negative), tl.minimum(positive, negative)
     is_nonzero = tl.minimum(sizes, 1)
     distances = (largest - sizes) * is_nonzero
-    hashes = _hash_blocks(distances, largest, SALT)
+    hashes = _hash_blocks(distances, largest, salt)
 
     nonzero = _sum_blocks(is_nonzero)
     distant = _sum_blocks((distances > NARROW_SPAN_8).to(tl.int32))

@@ -26,7 +26,7 @@ async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     in rank order, so its rounding does not depend on bucketing.
 
     Args:
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks.

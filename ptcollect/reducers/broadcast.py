@@ -45,7 +45,7 @@ async def broadcast(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
 
     Args:
         root: group rank whose tensor all ranks get, 0 by default.
-        axis: name of the mesh dim to work along; ``None`` where the group has one dimension.
+        axis: the mesh dim to work along, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks.

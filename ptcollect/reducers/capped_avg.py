@@ -38,7 +38,7 @@ async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
 
     Args:
         times: t, the cap in units of the median norm; at an even world size, the lower median is used.
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks. Integers get a plain mean. It takes no weights.

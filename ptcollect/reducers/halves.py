@@ -9,6 +9,7 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import divide
 from ptcollect.codecs.cast import SATURATED, Saturating
 from ptcollect.codecs.padding import fit_row
+from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.leaves.dtypes import flat_values, from_flat, has_fractions
 from ptcollect.foundation.leaves.tree import Leaves, Parts
 from ptcollect.foundation.state.layout import StageStates
@@ -26,7 +27,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 
 
-def reduce_scatter(op: str = "mean", *, axis: str | None = None) -> Pipeline:
+def reduce_scatter(op: str = "mean", *, axis: AxisName = None) -> Pipeline:
     r"""Average over the ranks, and give each rank only its own rows of the mean. Its other rows become zero.
 
     .. math:: y_r[i] = \begin{cases} \frac{1}{n} \sum_s x_s[i] & \text{if } \lfloor i / \lceil m/n \rceil \rfloor = r \\
@@ -40,7 +41,7 @@ def reduce_scatter(op: str = "mean", *, axis: str | None = None) -> Pipeline:
 
     Args:
         op: ``"mean"`` or ``"sum"``.
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result differs between ranks. Followed by `gather_shards`, it gives all ranks the whole mean.
@@ -58,10 +59,10 @@ def reduce_scatter(op: str = "mean", *, axis: str | None = None) -> Pipeline:
     refuse_tree("reduce_scatter", "op", op := name_op(op), "reduce_scatter()")
     if op not in ("mean", "sum"):
         raise ValueError(f'reduce_scatter(op): expected "mean" or "sum", got {op!r}')
-    return ScatterRows(op, axis)
+    return ScatterRows(op, read_axis("reduce_scatter", axis))
 
 
-def gather_shards(*, axis: str | None = None) -> Pipeline:
+def gather_shards(*, axis: AxisName = None) -> Pipeline:
     r"""Give every rank all rows of each leaf, each row from the rank that owns it in `reduce_scatter`.
 
     .. math:: y[i] = x_r[i], \qquad r = \lfloor i / \lceil m/n \rceil \rfloor
@@ -73,7 +74,7 @@ def gather_shards(*, axis: str | None = None) -> Pipeline:
     copy of the shard, gather its difference from the weights, and add that on all ranks.
 
     Args:
-        axis: name of the mesh dim to gather over; ``None`` where the group has one dimension.
+        axis: the mesh dim to gather over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks.
@@ -85,7 +86,7 @@ def gather_shards(*, axis: str | None = None) -> Pipeline:
     >>> pc.simulate(pc.gather_shards(), updates).trees
     [tensor([2., 3., 4.]), tensor([2., 3., 4.])]
     """
-    return GatherRows(axis)
+    return GatherRows(read_axis("gather_shards", axis))
 
 
 class _Half(Pipeline):
@@ -99,7 +100,7 @@ class _Half(Pipeline):
     _only_copies = False
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        return {context.axis(self.axis, self.name): paths}
+        return context._route(paths, self.axis, self.name)
 
     def together(self, tree: Leaves, context: Context) -> Parts | None:
         return context.wire.group_paths(tree, None, context.call.links.streamed)
@@ -135,7 +136,7 @@ class ScatterRows(_Half):
     name = "reduce_scatter"
 
     op: str = "mean"
-    axis: str | None = None
+    axis: AxisName = None
 
     @property
     def result(self) -> str:  # type: ignore[override]
@@ -159,7 +160,7 @@ class GatherRows(_Half):
     name = "gather_shards"
     consensus = _only_copies = True
 
-    axis: str | None = None
+    axis: AxisName = None
 
     def _show(self, field: str, value: object) -> str:
         return f"{field}={super()._show(field, value)}"

@@ -37,7 +37,7 @@ async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     averaged over all ranks.
 
     Args:
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks. An enclosing `error_feedback` keeps each rank's

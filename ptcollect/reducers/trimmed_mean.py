@@ -50,7 +50,7 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
 
     Args:
         f: the number of faulty ranks to tolerate; less than half the world size.
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks. It supports neither weights nor `error_feedback`:
@@ -82,7 +82,7 @@ async def median_avg(x: Tensor, comm: Comm) -> Tensor:
     the mean over two thirds of the ranks.
 
     Args:
-        axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
+        axis: the mesh dim to reduce over, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A Pipeline whose result is bitwise identical on all ranks.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
+from ptcollect.foundation.axis_names import collect_dims
 from ptcollect.stages.stage import Stage
 
 P = TypeVar("P")
@@ -76,14 +77,30 @@ class Traits(Generic[P]):
         return all(stage.engine_hints.starts_early for stage in self._pipeline.sequence())
 
     @cached_property
-    def mesh_dims(self) -> frozenset[str]:
+    def mesh_dims(self) -> frozenset[str | None]:
         """The mesh dims that stages name."""
-        return frozenset({stage.engine_hints.mesh_dim for stage in self._pipeline.all_stages()} - {None})
+        return collect_dims(stage.engine_hints.mesh_dim for stage in self._pipeline.all_stages()) - {None}
+
+    @cached_property
+    def sent_dims(self) -> frozenset[str | None]:
+        """The mesh dims of the `senders`, with None for those that name none."""
+        return collect_dims(stage.axis for stage in self.senders)
+
+    @cached_property
+    def joint_axes(self) -> tuple[tuple[str, ...], ...]:
+        """The tuples of dims along which stages send, in the order of the stages."""
+        axes = [getattr(stage, "axis", None) for stage in self.senders]  # a custom class need not have one
+        return tuple(dict.fromkeys(axis for axis in axes if isinstance(axis, tuple)))
 
     @cached_property
     def names_axis(self) -> bool:
         """Whether a stage or a collective names a mesh dim."""
         return bool(self.mesh_dims) or any(getattr(stage, "axis", None) for stage in self.senders)
+
+    @cached_property
+    def has_ragged_rows(self) -> bool:
+        """Whether the consistency check must ignore the first dim of each leaf."""
+        return any(stage._has_ragged_rows for stage in self.senders)
 
     @cached_property
     def has_stage_for_weights(self) -> bool:

@@ -37,7 +37,7 @@ def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bo
         paths = sorted_paths({path for tree in trees for path in _list_paths(tree)})
     if not paths:
         return
-    axes = _find_axes(pipeline)
+    axes = pipeline._traits.sent_dims
     messages = []
     for partition, own_paths, parts in _route_paths(pipeline, paths):
         for (pattern, rule), matched in zip(partition.cases, parts, strict=True):
@@ -45,7 +45,7 @@ def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bo
                 continue
             if matched or pattern == "*":
                 partition.checked_patterns.add(pattern)
-            elif _is_mistake(pattern, own_paths, view, is_shared=_find_axes(rule) == axes):
+            elif _is_mistake(pattern, own_paths, view, is_shared=rule._traits.sent_dims == axes):
                 partition.checked_patterns.add(pattern)
                 messages.append(_describe_unused(pattern, own_paths))
     if is_final:
@@ -81,7 +81,7 @@ def find_view(pipeline: Any, group: Any) -> View:
     """
     if count_world() == 1 and group is None:
         return "all ranks"
-    axes = _find_axes(pipeline)
+    axes = pipeline._traits.sent_dims
     if isinstance(group, DeviceMesh) and group.mesh_dim_names and None not in axes:
         size = math.prod(size for name, size in zip(group.mesh_dim_names, group.shape, strict=True) if name in axes)
     else:
@@ -99,10 +99,6 @@ def _list_paths(tree: Any) -> Collection[str]:
     if isinstance(tree, torch.nn.Module):
         return parameters_of(tree) | buffers_of(tree)
     return flatten(tree, sparse=True, numbers=True)[1].paths
-
-
-def _find_axes(pipeline: Any) -> set[str | None]:
-    return {stage.axis for stage in pipeline._traits.senders}
 
 
 def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:

@@ -98,7 +98,7 @@ class Trial:
 
     def check_agreement(self, run: Simulation, step: int) -> None:
         pipeline, keepers = self.pipeline, self.pipeline._saved_keepers
-        sending = {stage.axis for stage in pipeline._traits.senders}
+        sending = pipeline._traits.sent_dims
         axes = self.axes or ()
         if len(axes) > 1 and (pipeline.uneven or sending != set(axes)):
             return  # ranks along another dim are meant to differ

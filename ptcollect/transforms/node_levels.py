@@ -6,7 +6,8 @@ import weakref
 from typing import NamedTuple
 
 from ptcollect.errors import warn_caller
-from ptcollect.stages.comm.context import Axis, Context
+from ptcollect.foundation.axis_names import AxisName, list_dims
+from ptcollect.stages.comm.context import Axis, Context, locate_rank
 from ptcollect.stages.comm.nodes import Nodes, make_one_node, make_separate_nodes
 from ptcollect.stages.comm.requests import Level
 from ptcollect.stages.pipeline import Pipeline
@@ -18,15 +19,15 @@ _reported: weakref.WeakSet[Nodes] = weakref.WeakSet()  # the unequal nodes for w
 class Levels(NamedTuple):
     """The two contexts of a hierarchical reduction: within a node for `shard`, and between nodes for inner stages."""
 
-    axis: str | None
+    axis: AxisName
     """The axis of `within` along which leaves are sharded."""
     within: Context
     between: Context
 
 
-def split_into_nodes(context: Context, axis: str | None, inner: Pipeline) -> Levels | None:
+def split_into_nodes(context: Context, axis: AxisName, inner: Pipeline) -> Levels | None:
     """Return the intra-node and inter-node contexts for `axis`; None unless it has several equal multi-rank nodes."""
-    rank, size = context.axes[axis]
+    rank, size = locate_rank(context.axes, axis)
     find_nodes = context.find_nodes
     if size <= 2 or find_nodes is None:
         return None
@@ -37,9 +38,13 @@ def split_into_nodes(context: Context, axis: str | None, inner: Pipeline) -> Lev
     if not nodes.has_two_levels:
         return None
 
+    # A joint axis takes the place of its dims, so that the context counts its ranks once.
+    dims = () if axis in context.axes else list_dims(axis)
+    axes = {name: place for name, place in context.axes.items() if name not in dims}
+
     def narrow(ranks: tuple[int, ...], their_nodes: Nodes, level: Level) -> Context:
         return context.replace(
-            axes={**context.axes, axis: Axis(ranks.index(rank), len(ranks))},
+            axes={**axes, axis: Axis(ranks.index(rank), len(ranks))},
             subgroups={**context.subgroups, axis: ranks},
             find_nodes=lambda name: their_nodes if name == axis else find_nodes(name),
             twins=None,  # they may hold other shards

@@ -11,6 +11,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ptcollect.engine.distributed.engine import connect
 from ptcollect.engine.distributed.process_groups import Members, members_of
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtensors import count_shards
 from ptcollect.foundation.options import Group, Peers
 from ptcollect.foundation.torch_internals import exists
@@ -57,10 +58,10 @@ def drop_shard_dims(group: Group | None, shard: str) -> Group | None:
 
 def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:
     """Return the global ranks whose tensors `pipeline` combines with this rank's, directly or through others."""
-    return find_ranks_along({stage.axis for stage in pipeline._traits.senders}, group)
+    return find_ranks_along(pipeline._traits.sent_dims, group)
 
 
-def find_ranks_along(axes: Collection[str | None], group: Group | None) -> frozenset[int]:
+def find_ranks_along(axes: Collection[AxisName], group: Group | None) -> frozenset[int]:
     """Return the global ranks of this rank's submesh of `group` along the dims `axes`.
 
     Dims that are not torch.distributed process groups are ignored.

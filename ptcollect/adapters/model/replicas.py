@@ -32,6 +32,7 @@ from ptcollect.reducers.trimmed_mean import median_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.call_facts import ON_WEIGHTS
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage_internals import join_routes
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 from ptcollect.transforms.parameters.buffers import WithBuffers, choose_copy, is_robust, view_as_number, with_buffers
 
@@ -118,7 +119,8 @@ def average_replicas(
     rank's values; see `choose_copy`.
     """
     reducer = median_avg if robust and is_robust(pipeline) else average
-    for axis, names in find_routes(pipeline, tensors, options["group"]).items():
+    routes = find_routes(pipeline, tensors, options["group"])
+    for axis, names in join_routes(routes, pipeline._traits.joint_axes).items():
         mean = chain(bucketize(device_cap=DEVICE_CAP), reducer(axis=axis))
         combine_tensors(mean, {name: tensors[name] for name in names - copied}, options, before_write, meter=meter)
         if copied:

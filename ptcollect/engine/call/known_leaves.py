@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.engine.call.mismatches import Description, choose_devices, find_holders
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.value import fingerprint
@@ -116,7 +117,7 @@ class KnownTrees(dict[tuple[str, tuple[str, ...]], KnownTree]):
 
 
 async def find_present(
-    known: KnownTree | None, leaves: Leaves, axes: Collection[str | None], context: Context
+    known: KnownTree | None, leaves: Leaves, axes: Collection[AxisName], context: Context
 ) -> set[str] | None:
     """Return which of the `known` leaves any rank along `axes` has.
 

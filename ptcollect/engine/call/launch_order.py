@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from ptcollect.engine.call.usage import UsageHistory
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.tree import Parts, sorted_paths
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import allreduce_record
@@ -62,7 +63,7 @@ class LaunchOrder:
         self._sorted = [], []
 
 
-_Routes = frozenset[tuple[str | None, frozenset[str]]]
+_Routes = frozenset[tuple[AxisName, frozenset[str]]]
 """The items of a `Sent`."""
 
 

@@ -8,8 +8,9 @@ from collections.abc import Iterable, Sequence
 
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.metrics import Meter, Traffic, list_meters, lock
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.context import Context, locate_rank
 from ptcollect.stages.comm.nodes import Nodes
 from ptcollect.stages.comm.requests import Collective, Exchange, Request
 from ptcollect.stages.pipeline import Pipeline
@@ -17,10 +18,10 @@ from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 
 def record_request(
-    request: Request[object], endpoint: Endpoint, axis: str | None, meter: Meter | None, *, in_stream: bool
+    request: Request[object], endpoint: Endpoint, axis: AxisName, meter: Meter | None, *, in_stream: bool
 ) -> None:
     """Count `request`, which carries payload. `in_stream` says whether a backend such as NCCL runs it."""
-    rank, size = endpoint.axes[axis]
+    rank, size = locate_rank(endpoint.axes, axis)
     nodes = endpoint.nodes.get(axis)
     sent, remote = 0, math.nan if nodes is None else 0.0
     if isinstance(request, Exchange):
@@ -57,7 +58,7 @@ def _compute_remote_share(nodes: Nodes, rank: int, kind: str, ranks: Sequence[in
 
 def measure_dense_means(
     pipeline: Pipeline, leaves: Leaves, sent: Sent, context: Context
-) -> dict[tuple[str | None, ...], float]:
+) -> dict[tuple[AxisName, ...], float]:
     """Return the bytes that a mean of `leaves` at every step since the last round would take in, by its mesh dims."""
     steps = 1
     may_have_local_steps = pipeline.works_on == "parameters" or pipeline._traits.has_custom_code
@@ -74,7 +75,7 @@ def measure_dense_means(
     return {axes: steps * sum([sizes[path] for path in paths]) for axes, paths in groups.items()}
 
 
-def record_dense_mean(nbytes: float, endpoint: Endpoint, axes: Iterable[str | None], meter: Meter | None) -> None:
+def record_dense_mean(nbytes: float, endpoint: Endpoint, axes: Iterable[AxisName], meter: Meter | None) -> None:
     """Count this rank's share of an all-reduce of `nbytes` along `axes` that sums within each node first."""
     size = node_size = node_count = 1
     for axis in axes:

@@ -10,6 +10,7 @@ import enum
 from ptcollect.codecs.cast import Cast
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.call.mismatches import may_use_buckets
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.reducers.average import MAX_RING_RANKS
 from ptcollect.stages.comm.window import LONG_ROUND_TRIP
 from ptcollect.stages.decorator import FunctionTransform
@@ -56,7 +57,7 @@ def _calls_function_by_bucket(pipeline: Pipeline) -> bool:
     return any(isinstance(part.wrapper, FunctionTransform) for part in pipeline._traits.early_parts)
 
 
-def _may_change_peers(pipeline: Pipeline, endpoint: Endpoint, axis: str | None) -> bool:
+def _may_change_peers(pipeline: Pipeline, endpoint: Endpoint, axis: AxisName) -> bool:
     """Return whether a stage that declares ``same_peers="on_one_node"`` may use several sets of peers along `axis`."""
     size = endpoint.axes[axis].size
     if size <= 2:

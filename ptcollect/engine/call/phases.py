@@ -56,7 +56,7 @@ from ptcollect.foundation.torch_internals.optimizers import find_active_scalers
 from ptcollect.foundation.value import fingerprint
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.call_facts import NO_CUSTOM_CODE, CallFacts, CustomCode
-from ptcollect.stages.comm.context import Context, position
+from ptcollect.stages.comm.context import Context, locate_rank, position
 from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.comm.window import choose_window
 from ptcollect.stages.custom.nonfinite_inputs import expose_overflows, refuse_hidden_overflows
@@ -268,6 +268,8 @@ class CallSteps:
         if self.compares:
             proposal = self._propose(inputs)
             leaves, variables = await agree(proposal, context)
+            if proposal.leaves is not inputs.leaves:  # it has compared stand-ins
+                leaves = leaves | inputs.leaves
             if context.twins is not None:
                 await agree_with_twins(proposal, context.twins)
             if caller.step_probe is not None and (problem := await caller.step_probe.explain(self.pipeline, context)):
@@ -280,6 +282,8 @@ class CallSteps:
         if self.sends and caller.probe is not None and caller.probe.may_differ:
             await caller.probe.find_difference(context)
 
+        if self.sends and self.pipeline._traits.joint_axes:
+            self._connect_joint_axes(context)
         if self.sends and caller.is_direct:
             self.endpoint.direct_calls += 1
 
@@ -287,19 +291,29 @@ class CallSteps:
         stage_states = self._extend_states(inputs, leaves)
         return inputs._replace(leaves=leaves, stage_states=stage_states, has_sparse=has_sparse, variables=variables)
 
+    def _connect_joint_axes(self, context: Context) -> None:
+        """Connect now, because a rank whose stage fails first would leave its peers waiting for the connection."""
+        for axis in self.pipeline._traits.joint_axes:
+            is_valid = all(dim in context.axes for dim in axis)  # otherwise the stage raises, if it runs
+            if is_valid and context.find_nodes is not None and locate_rank(context.axes, axis).size > 1:
+                context.find_nodes(axis)
+
     def _propose(self, inputs: Inputs) -> Proposal:
         """Return what this rank contributes to the consistency check."""
         paths, context = inputs.structure.paths, inputs.context
         sent_paths = frozenset[str]().union(*inputs.sent.values())
         if not sent_paths.issuperset(paths):
             paths = tuple(filter(sent_paths.__contains__, paths))
+        leaves = inputs.leaves
+        if (self.caller.traced_pipeline or self.pipeline)._traits.has_ragged_rows:
+            leaves = {path: leaf.new_empty(()).expand(1, *leaf.shape[1:]) for path, leaf in leaves.items()}
         return Proposal(
             self.pipeline,
             self.endpoint,
             self.options,
             self.caller,
             step=context.step,
-            leaves=inputs.leaves,
+            leaves=leaves,
             sent=paths,
             axes=tuple(inputs.sent),
             numbers=inputs.structure.numbers,
@@ -330,7 +344,7 @@ class CallSteps:
         """Return the context with the facts that are known only once the ranks have agreed."""
         pipeline, context = self.pipeline, inputs.context
         widest_axis = max([axis.size for axis in context.axes.values()])
-        window = choose_window(self.endpoint.round_trip, widest_axis)
+        window = choose_window(self.endpoint.round_trip, self.size if pipeline._traits.joint_axes else widest_axis)
         custom = NO_CUSTOM_CODE
         if pipeline._traits.has_custom_code:
             custom = self._choose_custom_rules(inputs)

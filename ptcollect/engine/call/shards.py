@@ -9,20 +9,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtensors import shards
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 
 
 def find_unsharded_leaves(
-    dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]
+    dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[AxisName, Sequence[int]]
 ) -> Sent:
     """Return, for each axis along which some DTensor is sharded, the leaves that are not sharded along it.
 
     A sharded mesh dim whose ranks match no axis of `group` is keyed by its name in parentheses.
     """
     axes = {frozenset(ranks): axis for axis, ranks in group.items()}
-    parts: dict[str | None, set[str]] = {}
+    parts: dict[AxisName, set[str]] = {}
     for path, leaf in dtensors.items():
         for dim, ranks in shards(leaf).items():
             parts.setdefault(axes.get(ranks, f"({dim})"), set()).add(path)
@@ -30,7 +31,7 @@ def find_unsharded_leaves(
 
 
 def check_shards_not_averaged(
-    pipeline: Pipeline, dtensors: Mapping[str, Any], sent: Sent, group: Mapping[str | None, Sequence[int]]
+    pipeline: Pipeline, dtensors: Mapping[str, Any], sent: Sent, group: Mapping[AxisName, Sequence[int]]
 ) -> None:
     """Raise if `pipeline` would average different parts of a DTensor.
 

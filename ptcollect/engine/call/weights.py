@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import SATURATED
 from ptcollect.engine.call.loss_scale import Rescale, Unscale
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
@@ -32,7 +33,7 @@ from ptcollect.transforms.parameters.buffers import WithBuffers
 from ptcollect.transforms.shard import Shard
 
 ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip the call when no rank has samples"
-_Dims = tuple[str | None, ...]
+_Dims = tuple[AxisName, ...]
 _get_dtype = attrgetter("dtype")
 
 

@@ -22,6 +22,7 @@ from ptcollect.engine.call.scheduler import drive
 from ptcollect.engine.distributed.call_queue import CallQueue, CallStatus, Job, Steps
 from ptcollect.engine.distributed.first_run import log_first_run
 from ptcollect.engine.distributed.group_set import EarlierFailureError, GroupSet
+from ptcollect.engine.distributed.joint_axes import MeshGrid
 from ptcollect.engine.distributed.prefetch import Begun, Prefetched
 from ptcollect.engine.distributed.process_groups import Members
 from ptcollect.engine.distributed.streams import SideStreams, StreamFuture, find_leaves
@@ -42,10 +43,10 @@ class Communicator:
     They send through host memory, and so do not take part in NCCL's order of launches.
     """
 
-    def __init__(self, dims: list[Members], lane: str = "") -> None:
+    def __init__(self, dims: list[Members], lane: str = "", grid: MeshGrid | None = None) -> None:
         self.queue = CallQueue()
         self._status = CallStatus()
-        self.groups = GroupSet(dims, self._status, self.queue, lane)
+        self.groups = GroupSet(dims, self._status, self.queue, lane, grid)
         self.dims, self.endpoint = self.groups.dims, self.groups.endpoint
         self.stalls, self.watchdog = self.groups.stalls, self.groups.watchdog
         self.has_peers = any(members.size > 1 for members in dims)

@@ -15,6 +15,7 @@ from ptcollect.engine.distributed.private_group import PrivateGroup
 from ptcollect.engine.distributed.stalls import StallWatcher
 from ptcollect.engine.distributed.threads import Worker
 from ptcollect.engine.distributed.transfers import FromBackward, Transfer
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.profiling import span
 from ptcollect.foundation.torch_internals import profiling
 from ptcollect.stages.comm.requests import Request
@@ -129,7 +130,7 @@ class Watchdog:
     """
 
     def __init__(
-        self, status: CallStatus, queue: CallQueue, groups: Mapping[str | None, PrivateGroup], stalls: StallWatcher
+        self, status: CallStatus, queue: CallQueue, groups: Mapping[AxisName, PrivateGroup], stalls: StallWatcher
     ) -> None:
         self._status, self._queue, self._groups, self.stalls = status, queue, groups, stalls
         self.watchers: list[Watcher] = []

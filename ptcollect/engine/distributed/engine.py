@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
 
 from ptcollect.engine.call.arrivals import Arrivals, check_no_open_pass
 from ptcollect.engine.call.caller import AUXILIARY, Caller, Outcome
@@ -31,6 +32,7 @@ from ptcollect.engine.call.node_traffic import record_dense_mean, record_request
 from ptcollect.engine.distributed.communicator import Communicator
 from ptcollect.engine.distributed.first_run import log_first_run
 from ptcollect.engine.distributed.forks import call_in_forked_child
+from ptcollect.engine.distributed.joint_axes import MeshGrid
 from ptcollect.engine.distributed.missing_scaler import check_missing_scaler
 from ptcollect.engine.distributed.process_groups import ALONE, Members, check_supported, members_of
 from ptcollect.engine.distributed.streams import StreamFuture, find_first_device
@@ -225,7 +227,8 @@ def _communicator_of(group: Group | None) -> Communicator:
             _end_stale_communicators()  # torchft replaces its groups without telling torch
             if isinstance(group, Peers):
                 leave(group.me)
-            _here.of_groups[key] = Communicator(dims)
+            grid = MeshGrid(group, dims) if isinstance(group, DeviceMesh) and len(dims) > 1 else None
+            _here.of_groups[key] = Communicator(dims, grid=grid)
         return _here.of_groups[key]
 
 

@@ -47,7 +47,7 @@ def log_first_run(caller: Caller, groups: GroupSet, tree: object) -> None:
         pipeline.as_typed,
         adapter,
         ranks,
-        math.prod(len(each.ranks) for each in nodes.values()),
+        math.prod(len(each.ranks) for axis, each in nodes.items() if axis in groups.dims),
         " and ".join(sorted(transports)) or "none",
         _describe_kernels(pipeline, device) if ranks > 1 else "none",
         "".join(f"; {variable} divides a host into several nodes" for variable in variables),

@@ -19,6 +19,7 @@ from ptcollect.engine.call.scheduler import Task, drive
 from ptcollect.engine.distributed.call_queue import CallQueue, CallStatus
 from ptcollect.engine.distributed.checked_transfers import CheckedTransfer
 from ptcollect.engine.distributed.driver import Driver, Watchdog
+from ptcollect.engine.distributed.joint_axes import MeshGrid
 from ptcollect.engine.distributed.nodes import agree_on_nodes
 from ptcollect.engine.distributed.notes import Note
 from ptcollect.engine.distributed.private_group import PrivateGroup
@@ -26,6 +27,7 @@ from ptcollect.engine.distributed.process_groups import Invited, Members, join_t
 from ptcollect.engine.distributed.stalls import Connecting, StallWatcher
 from ptcollect.engine.distributed.transfers import FromBackward, Transfer
 from ptcollect.errors import PeerLostError
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.events import is_capturing
 from ptcollect.foundation.options import Options
 from ptcollect.stages.comm.context import Axis, Context
@@ -60,17 +62,21 @@ _LONE_CAPTURE = "This rank is capturing a CUDA graph. All ranks must capture tog
 class GroupSet:
     """The internal process groups over which a communicator sends. Each is connected at first use.
 
-    There is one for each dim of the user's group or mesh, and one for each intra-node DDP group (the "twins").
+    There is one for each dim of the user's group or mesh, one for each joint axis that a stage names, and one for each
+    intra-node DDP group (the "twins"). Only a mesh with several dims has a `grid`.
     """
 
-    def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue, lane: str = "") -> None:
+    def __init__(
+        self, dims: list[Members], status: CallStatus, queue: CallQueue, lane: str = "", grid: MeshGrid | None = None
+    ) -> None:
         self.dims = {members.axis: members for members in dims}
-        axes: dict[str | None, Axis] = {axis: Axis(members.rank, members.size) for axis, members in self.dims.items()}
+        axes: dict[AxisName, Axis] = {axis: Axis(members.rank, members.size) for axis, members in self.dims.items()}
         ranks = {axis: members.global_ranks for axis, members in self.dims.items()}
         self.endpoint = Endpoint(axes or {None: Axis(0, 1)}, _name_rank(dims), ranks, find_nodes=self.find_nodes)
-        self.private: dict[str | None, PrivateGroup] = {}
+        self.endpoint.mesh_number = 0 if grid is None else grid.number
+        self.private: dict[AxisName, PrivateGroup] = {}
         self.devices: Collection[torch.device] = ()  # of the tensors for which the groups are connected
-        self.eager: dict[str | None, PrivateGroup] = {}  # the groups with an eager transport that the call has used
+        self.eager: dict[AxisName, PrivateGroup] = {}  # the groups with an eager transport that the call has used
         self.streamed = frozenset(
             (members.axis, kind)
             for members in dims
@@ -84,8 +90,10 @@ class GroupSet:
         self.flat_traffic = FlatTrafficWarning()
         self.logged: set[tuple[str, str]] = set()  # see `log_first_run`
         self._status, self._lane = status, lane
-        self._calls_before: dict[str | None, int] = {}  # by axis, the calls that had ended when its group connected
-        self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
+        self._calls_before: dict[AxisName, int] = {}  # by axis, the calls that had ended when its group connected
+        self._twins: dict[AxisName, Members] = {}  # by the axis that stands for them in requests
+        self._grid = grid
+        self._joints: dict[AxisName, Members] = {}
 
     def post(self, request: Request[Any], task: Task, *, counts: bool = True) -> Transfer | FromBackward:
         """Start `request` on the group of its axis. If `counts` is False, omit it from the traffic statistics."""
@@ -113,7 +121,11 @@ class GroupSet:
         posted.post()
         return posted
 
-    def _find_members(self, axis: str | None) -> Members:
+    def _find_members(self, axis: AxisName) -> Members:
+        if isinstance(axis, tuple) and self._grid is not None:
+            if axis not in self._joints:
+                self._joints[axis] = self._grid.join_dims(axis)
+            return self._joints[axis]
         return self.dims.get(axis) or self._twins.get(axis) or next(iter(self.dims.values()))
 
     async def confirm_launches(self, groups: list[PrivateGroup], options: Options) -> None:
@@ -123,7 +135,7 @@ class GroupSet:
         """
         if options.check == "every_step":
             places = {group.members.axis: Axis(group.members.rank, group.members.size) for group in groups}
-            in_order = [axis for axis in (*self.dims, *self._twins) if axis in places]
+            in_order = [axis for axis in (*self.dims, *sorted(self._joints, key=str), *self._twins) if axis in places]
             await any_rank(False, Context(places).along(in_order))
         for group in groups:
             group.end_call()
@@ -145,7 +157,7 @@ class GroupSet:
         """Return the private group of `members`, after connecting it if there is none."""
         if members.axis not in self.private:
             # A mesh and its slices are communicators of their own, though they share groups.
-            owner = self._lane + "+".join(axis or "" for axis in self.dims)
+            owner = self._lane + "+".join(str(axis or "") for axis in self.dims)
             if self.stalls.can_explain:
                 self.watchdog.start()
             self.stalls.waits += 1
@@ -162,7 +174,7 @@ class GroupSet:
                 self.endpoint.round_trip = group.host.round_trip
             if group.host.allocate_packet is not None:
                 self.endpoint.allocators[members.axis] = group.host.allocate_packet
-            if members.axis in self.dims and not isinstance(members, Invited):
+            if members.axis not in self._twins and not isinstance(members, Invited):
                 self._agree_on_nodes(group)
             group.attempt.end()  # a lazy gloo has now connected its first pairs; a later wait may be for a slow rank
         return self.private[members.axis]
@@ -187,9 +199,9 @@ class GroupSet:
         for posted in drive(learn(), partial(self.post, counts=False)):
             self.driver.wait(cast("Transfer", posted))
 
-    def find_nodes(self, axis: str | None) -> Nodes:
+    def find_nodes(self, axis: AxisName) -> Nodes:
         """Return which ranks along `axis` share a node."""
-        return self.connect(self.dims[axis]).nodes
+        return self.connect(self._find_members(axis)).nodes
 
     def connect_twins(self, twins: TwinGroup) -> Twins:
         """Connect to `twins`, the ranks of this rank's intra-node DDP group.

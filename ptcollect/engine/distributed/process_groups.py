@@ -17,6 +17,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from ptcollect.engine.distributed.launchers import refuse_missing_group
 from ptcollect.engine.distributed.routes import find_route
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.options import Group, Peers
 from ptcollect.foundation.torch_internals import exists, groups
 from ptcollect.stages.comm.context import Axis
@@ -31,7 +32,7 @@ used_group = threading.Event()
 class Members:
     """The ranks of a process group, or of one dim of a device mesh, and this rank's index among them."""
 
-    axis: str | None
+    axis: AxisName
     group: Any
     rank: int
     global_ranks: tuple[int, ...]
@@ -40,6 +41,11 @@ class Members:
     def size(self) -> int:
         """Number of ranks."""
         return len(self.global_ranks)
+
+    @property
+    def is_whole_group(self) -> bool:
+        """Whether these are the ranks of `group`, in its order."""
+        return True
 
     @property
     def identity(self) -> tuple[str, tuple[int, ...]]:
@@ -244,7 +250,7 @@ def join_twins(group: dist.ProcessGroup) -> Members:
     return _members(f"twins {_twin_counts[group]}", group)
 
 
-def axes_of(group: Group | None) -> dict[str | None, Axis]:
+def axes_of(group: Group | None) -> dict[AxisName, Axis]:
     """Return this rank's index and the number of ranks for each dimension of `group`."""
     return {members.axis: Axis(members.rank, members.size) for members in members_of(group)}
 
@@ -262,7 +268,7 @@ def _dims(mesh: DeviceMesh) -> list[Members]:
     return [_members(name, mesh.get_group(name)) for name in names]
 
 
-def _members(axis: str | None, group: dist.ProcessGroup) -> Members:
+def _members(axis: AxisName, group: dist.ProcessGroup) -> Members:
     if not used_group.is_set():
         used_group.set()
     ranks = tuple(dist.get_process_group_ranks(group))

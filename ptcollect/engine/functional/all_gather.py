@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.codec import Codec
 from ptcollect.engine.call.caller import AUXILIARY
 from ptcollect.engine.distributed import engine
+from ptcollect.engine.functional.move_stage import Blocks, Move, add_codecs, run_move
+from ptcollect.engine.functional.moves import AllToAll
 from ptcollect.engine.functional.ranks import active_ranks, choose_group
-from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tensordicts import restore_batch_sizes
-from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten
-from ptcollect.foundation.options import Group, RunOptions
+from ptcollect.foundation.leaves.tree import Leaves, Structure, flatten
+from ptcollect.foundation.options import Group
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.torch_internals.func import suspend_transforms
 from ptcollect.foundation.value import read_boolean
-from ptcollect.stages.comm.buckets import comm_for
+from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.wire import BucketSpec
-from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage_internals import Sent
 
 
 @eager
@@ -33,23 +34,28 @@ def all_gather(
     tree: Any,
     *,
     group: Group | None = None,
-    axis: str | None = None,
+    axis: AxisName = None,
     tiled: bool = False,
+    codec: str | Codec | None = None,
+    backward_codec: str | Codec | None = None,
     differentiable: bool | None = None,
 ) -> Any:
     r"""Stack every leaf of `tree` over the ranks along a new first dimension, or concatenate it along the first.
 
     .. math:: y[r] = x_r, \qquad r = 0, \dots, n - 1
 
-    Leaves of any dtype are copied exactly, and all leaves of one dtype and device are sent in one collective. Under
-    `torch.compile` it is a graph break, so it cannot be used with ``fullgraph=True`` or ``make_fx``.
+    Without `codec`, leaves of any dtype are copied exactly, and all leaves of one dtype and device are sent in one
+    collective. Under `torch.compile` it is a graph break, so it cannot be used with ``fullgraph=True`` or ``make_fx``.
 
     Args:
         tree: a tree of tensors and Python numbers, with the same structure, shapes and dtypes on all ranks.
         group: the ranks to gather from, as in `RunOptions`; None: all.
-        axis: name of the mesh dim to gather over; ``None`` where the group has one dimension.
+        axis: the mesh dim to gather over, or a tuple of dims; ``None`` where the group has one dimension.
         tiled: concatenate the leaves in rank order. Their first dimension may then differ by rank, leaf and call, and
             may be 0. The ranks first exchange these lengths, and send each leaf padded to the longest.
+        codec: a codec for the floating-point tensors, as for `compress`. A rank's own block is rounded too. A
+            derivative takes the codec for the identity.
+        backward_codec: a codec for the gradients that the backward pass sends, as for `compress`; None: uncompressed.
         differentiable: as in `RunOptions`, but bare parameters have a derivative by default too. The gradient of a
             rank's leaf is the sum, over all ranks, of the gradients of its row. Beside `attach` or the DDP hook, pass
             a `group` from ``dist.new_group()``, because those use their own group throughout backward.
@@ -75,24 +81,25 @@ def all_gather(
     tensor([1, 2, 3, 4])
     """
     tiled = read_boolean("all_gather(tiled=...)", tiled)
-    options = RunOptions(group=choose_group(group, names_axis=axis is not None))
-    if differentiable is not None:
-        options["differentiable"] = differentiable
-    with torch.autocast("cpu", enabled=False):  # its `cat` and `stack` reject the other 16-bit dtype
-        gathered = _concatenate_ranks(tree, axis, options) if tiled else StackRanks(axis)(tree, **options)
+    axis = read_axis("all_gather", axis)
+    group = choose_group(group, names_axis=axis is not None)
+    pipeline = add_codecs(StackRanks(axis), codec, backward_codec)
+    stack = partial(run_move, pipeline, group=group, differentiable=differentiable)
+    with torch.autocast("cpu", enabled=False):  # its `cat` rejects the other 16-bit dtype
+        gathered = _concatenate_ranks(tree, stack, axis, group) if tiled else stack(tree)
     restore_batch_sizes(gathered, tree, tiled=tiled)
     return gathered
 
 
-def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
+def _concatenate_ranks(tree: Any, stack: Callable[[Any], Any], axis: AxisName, group: Group | None) -> Any:
     try:
         leaves, structure = flatten(tree, numbers=True)
     except (TypeError, ValueError):
         structure = None
     if structure is None or structure.dtensors:
-        return StackRanks(axis)(tree, **options)  # raises, and notifies the other ranks
+        return stack(tree)  # raises, and notifies the other ranks
     is_virtual = active_ranks.get() is not None  # then all lengths are equal
-    lengths = {} if is_virtual else _gather_lengths(leaves, structure, axis, options["group"])
+    lengths = {} if is_virtual else _gather_lengths(leaves, structure, axis, group)
     for path, leaf in leaves.items():
         if not leaf.ndim:
             raise ValueError(
@@ -100,15 +107,13 @@ def _concatenate_ranks(tree: Any, axis: str | None, options: RunOptions) -> Any:
                 "torch.as_tensor(x).reshape(1), or gather it without tiled=True"
             )
     padded = {path: _pad_rows(leaves[path], max(by_rank)) for path, by_rank in lengths.items()}
-    stacked: Any = StackRanks(axis)(dict.fromkeys(structure.paths) | leaves | padded, **options)
+    stacked = stack(dict.fromkeys(structure.paths) | leaves | padded)
     if is_virtual:
         return structure.unflatten({path: stacked[path].flatten(0, 1) for path in leaves})
     return structure.unflatten({path: _join_rows(stacked[path], lengths[path]) for path in leaves})
 
 
-def _gather_lengths(
-    leaves: Leaves, structure: Structure, axis: str | None, group: Group | None
-) -> dict[str, list[int]]:
+def _gather_lengths(leaves: Leaves, structure: Structure, axis: AxisName, group: Group | None) -> dict[str, list[int]]:
     """Return the length of each leaf on each rank, after checking that the trees agree in all else."""
     stage = _GatherLengths(axis, {path: len(leaf) if leaf.ndim else 0 for path, leaf in leaves.items()})
     shapes = {path: (0, *leaf.shape[1:]) if leaf.ndim else () for path, leaf in leaves.items()}
@@ -128,42 +133,31 @@ def _join_rows(stacked: Tensor, lengths: list[int]) -> Tensor:
 
 
 @dataclass(frozen=True, repr=False)
-class StackRanks(Pipeline):
+class StackRanks(Move):
     """The pipeline that stacks each leaf over the ranks along a new first dimension; see `all_gather`."""
 
     name = "all_gather"
-    sends = True
-    selects = True
-    _differentiates_parameters = True
-    leafwise = True
 
-    axis: str | None = None
+    axis: AxisName = None
 
-    def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        if context.structure and context.structure.dtensors:
-            path = next(iter(context.structure.dtensors))
-            raise PipelineError(f"all_gather: leaf {path!r} is a DTensor; pass its .to_local(), or call .full_tensor()")
-        return {context.axis(self.axis, "all_gather"): paths}
+    def split_leaf(self, path: str, leaf: Tensor, ranks: int) -> Tensor:
+        return leaf.unsqueeze(0)
 
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        stacked = Donated()
-        for bucket in group_leaves(tree):
-            stacked.update(await self._gather_bucket(bucket, context))
-        return stacked, state
+    def join_rows(self, rows: Tensor) -> Tensor:
+        return rows.contiguous()
 
-    async def _gather_bucket(self, leaves: Leaves, context: Context) -> Leaves:
-        ranks = context.axes[context.axis(self.axis, self.name)].size
-        sizes = [leaf.numel() for leaf in leaves.values()]
-        flat = torch.cat([leaf.reshape(-1) for leaf in leaves.values()])
-        if ranks > 1 and flat.numel():
-            data, bucket = flat.view(torch.uint8), BucketSpec(next(iter(leaves)), tuple(leaves), sizes)
-            comm = comm_for(bucket, data, context, self.axis, self.name)
-            flat = (await comm.all_gather(data)).view(flat.dtype)
-        columns = flat.view(ranks, sum(sizes)).split_with_sizes(sizes, dim=1)
-        return {
-            path: column.contiguous().view(ranks, *leaf.shape)
-            for (path, leaf), column in zip(leaves.items(), columns, strict=True)
-        }
+    async def count_rows(self, ranks: int, context: Context) -> Blocks:
+        return Blocks([1], [1] * ranks)
+
+    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+        received: Tensor = await comm.all_gather(data) if comm.size > 1 else data.clone()
+        return received
+
+    def send_stacked(self, rows: Tensor) -> Tensor:
+        return rows.transpose(0, 2).expand(len(rows), *[-1] * (rows.ndim - 1))
+
+    def transpose(self) -> Move:
+        return SumScatter(axis=self.axis)
 
 
 @dataclass(frozen=True, repr=False)
@@ -178,7 +172,7 @@ class _GatherLengths(StackRanks):
     lengths: dict[str, int] = field(default_factory=dict, compare=False)
 
     def __repr__(self) -> str:
-        return "all_gather(tiled=True)" if self.axis is None else f'all_gather(axis="{self.axis}", tiled=True)'
+        return "all_gather(tiled=True)" if self.axis is None else f"all_gather(axis={self.axis!r}, tiled=True)"
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         lengths = {path: torch.tensor(length, device="cpu") for path, length in self.lengths.items()}
@@ -186,41 +180,23 @@ class _GatherLengths(StackRanks):
 
 
 @dataclass(frozen=True, repr=False)
-class SumScatter(Pipeline):
+class SumScatter(AllToAll):
     """The transpose of `StackRanks`: rank r gets the sum of every rank's row r."""
 
-    sends = True
+    split_axis: int = 0
+    concat_axis: int = 0
 
-    axis: str | None = None
+    async def send_table(self, table: Tensor, blocks: Blocks, comm: Comm) -> Tensor:
+        # The backend would round each partial sum of other dtypes to 16 bits, and may not support complex numbers.
+        if comm.size > 1 and table.dtype in (torch.float32, torch.float64):
+            total: Tensor = await comm.reduce_scatter(table.view(-1))
+            return total.unsqueeze(0)
+        return await super().send_table(table, blocks, comm)
 
-    def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        return {context.axis(self.axis, self.name): paths}
+    def join_rows(self, rows: Tensor) -> Tensor:
+        if len(rows) == 1:
+            return rows[0].contiguous()
+        return rows.to(wide_dtype(rows.dtype)).sum(0).to(rows.dtype)
 
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        sums = Donated()
-        for bucket in group_leaves(tree):
-            sums.update(await self._scatter_bucket(bucket, context))
-        return sums, state
-
-    async def _scatter_bucket(self, leaves: Leaves, context: Context) -> Leaves:
-        ranks = context.axes[context.axis(self.axis, self.name)].size
-        sizes = [leaf.numel() // ranks for leaf in leaves.values()]
-        with torch.autocast("cpu", enabled=False):  # backward may run under autocast too
-            flat = torch.cat([leaf.unsqueeze(-1).flatten(1) for leaf in leaves.values()], dim=1).view(-1)
-        if ranks > 1 and flat.numel():
-            comm = comm_for(BucketSpec(next(iter(leaves)), tuple(leaves), sizes), flat, context, self.axis, self.name)
-            if flat.dtype == comm.dtype:
-                flat = await comm.reduce_scatter(flat)
-            else:  # the backend would round each partial sum to 16 bits, and may not support complex numbers
-                rows = (await comm.all_to_all(flat.view(torch.uint8))).view(flat.dtype).view(ranks, -1)
-                flat = rows.to(wide_dtype(flat.dtype)).sum(0).to(flat.dtype)
-        parts = flat.split_with_sizes(sizes)
-        return {path: part.view(leaf.shape[1:]) for (path, leaf), part in zip(leaves.items(), parts, strict=True)}
-
-
-def group_leaves(tree: Leaves) -> list[Leaves]:
-    """Return the leaves of `tree` by dtype and device."""
-    buckets: defaultdict[tuple[torch.dtype, torch.device], Leaves] = defaultdict(dict)
-    for path, leaf in tree.items():
-        buckets[leaf.dtype, leaf.device][path] = leaf
-    return list(buckets.values())
+    def transpose(self) -> Move:
+        return StackRanks(self.axis)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from torch import Tensor
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional.ranks import VirtualRanks, active_ranks, choose_group
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import list_dims, read_axis
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group, Options
 from ptcollect.stages.comm.context import Context, simulated_axes
@@ -84,7 +85,6 @@ def _locate_rank(
         context = Context(virtual.locate_rank())
     if axis is None:
         return context, virtual
-    if not isinstance(axis, Iterable):
-        raise TypeError(f'{function}(axis): expected the name of a mesh dim, such as "data", or None, got {axis!r}')
-    names = [axis] if isinstance(axis, str) else axis
-    return context.along([context.axis(name, function) for name in names]), virtual
+    is_empty = isinstance(axis, (tuple, list)) and not axis  # as in JAX, no dims span one rank
+    dims = () if is_empty else list_dims(context.axis(read_axis(function, axis), function))
+    return context.along(dims), virtual

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -16,11 +17,11 @@ from torch import Tensor
 from ptcollect.engine.call.caller import Caller
 from ptcollect.engine.distributed import engine
 from ptcollect.engine.distributed.process_groups import Members, members_of
-from ptcollect.engine.functional.all_gather import StackRanks, SumScatter
 from ptcollect.engine.functional.batched import batch_ranks, split_batch
 from ptcollect.engine.functional.captures import CaptureWatch
 from ptcollect.engine.functional.crossings import note_crossing
-from ptcollect.engine.functional.moves import Move
+from ptcollect.engine.functional.move_stage import Move
+from ptcollect.engine.functional.stacked import map_along_axis
 from ptcollect.errors import CallMismatchError, PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtypes import accumulation_dtype, has_fractions
@@ -45,7 +46,7 @@ from ptcollect.stages.params import add_params
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 from ptcollect.stages.transform import Setting, Wrapped
-from ptcollect.transforms.compress import Compress
+from ptcollect.transforms.compress import Compress, CompressBackward
 from ptcollect.transforms.node_levels import remove_node_levels
 from ptcollect.transforms.shard import Shard
 from ptcollect.transforms.tiles import Tiles
@@ -117,11 +118,17 @@ class TracedCall:
         return self.context.wire.codec is None and is_elementwise(self._select_pipeline())
 
     def differentiate(self, kind: str, paths: Sequence[str]) -> TracedCall:
-        """Return the operation that maps tangents (``"jvp"``) or cotangents (``"backward"``), uncompressed."""
+        """Return the operation that maps tangents (``"jvp"``) or cotangents (``"backward"``)."""
+        wire = Wire(
+            draw=f"derivative {self.call_number} of ",
+            bucketize=self.context.wire.bucketize,
+            backward_codec=self.context.wire.backward_codec,
+            differentiated_call=self.call_number,
+        )
         return replace(
             self,
             paths=tuple(paths),
-            context=self.context.replace(wire=Wire(bucketize=self.context.wire.bucketize)),
+            context=self.context.replace(wire=wire),
             options={**self.options, "check": "every_step"},
             layout=StateLayout(),
             param_paths=(),
@@ -145,7 +152,10 @@ class TracedCall:
     def _select_pipeline(self) -> Pipeline:
         if not self.derivatives:
             return self.stage
-        return linearize(self.stage, transpose=self.derivatives.count("backward") % 2 == 1)
+        is_backward = self.derivatives[-1] == "backward"
+        linear = linearize(self.stage, transpose=self.derivatives.count("backward") % 2 == 1, is_backward=is_backward)
+        codec = self.context.wire.backward_codec
+        return Compress(codec)(linear) if is_backward and codec is not None else linear
 
     def _perform_on_rank(
         self, pipeline: Pipeline, tensors: Sequence[Tensor], params: Leaves | None
@@ -303,7 +313,7 @@ def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, context: Context
     """Return the result of an elementwise `pipeline`, up to rounding, on a `leaf` whose first dim is the rank."""
     real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
     values = real if pipeline.copies else real.to(accumulation_dtype(leaf.dtype, path))
-    values = values.resolve_neg().reshape(*(axis.size for axis in context.axes.values()), real[0].numel())
+    values = values.resolve_neg().reshape(len(real), real[0].numel())
     sums = any(each.result == "sum" for each in pipeline.reducers())
     for stage in pipeline.all_stages():
         step: Any = stage
@@ -315,14 +325,17 @@ def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, context: Context
 
 
 def _reduce_along_axis(stage: Reducer, values: Tensor, context: Context) -> Tensor:
-    options, dim = dict(stage.options), list(context.axes).index(context.axis(stage.axis, stage.name))
+    options, size = dict(stage.options), context._locate(stage.axis, stage.name).size
     if stage.factory.check is not None:
-        stage.factory.check(options, values.shape[dim])
-    if values.shape[dim] == 1 or not values.numel():
+        stage.factory.check(options, size)
+    if size == 1 or not values.numel():
         return values.clone()
-    moved = values.movedim(dim, 0)
-    result = cast("Formula", stage.factory.formula).plain(moved.flatten(1), options | {"step": context.step})
-    return result.view(-1, *moved.shape[1:]).expand_as(moved).movedim(0, dim)
+
+    def reduce_rows(rows: Tensor) -> Tensor:
+        result = cast("Formula", stage.factory.formula).plain(rows.flatten(1), options | {"step": context.step})
+        return result.view(-1, *rows.shape[1:]).expand_as(rows)
+
+    return map_along_axis(reduce_rows, values, context, context.axis(stage.axis, stage.name))
 
 
 def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], context: Context) -> None:
@@ -368,34 +381,38 @@ def simplify(pipeline: Pipeline, *, compressed: bool) -> Pipeline:
 
 # Builds the pipelines that compute the derivatives of a communicating stage.
 #
-# Forward mode uses the stage itself without compression, and reverse mode uses its transpose.
+# Forward mode uses the stage itself without compression. Reverse mode uses its transpose, with the backward codec.
 
 
-def linearize(stage: Pipeline, *, transpose: bool) -> Pipeline:
+def linearize(stage: Pipeline, *, transpose: bool, is_backward: bool = False) -> Pipeline:
     """Return the pipeline that maps the tangents of `stage`, or with `transpose` its cotangents.
+
+    `is_backward` applies the backward codecs. The backward pass of a backward pass is not transposed.
 
     Raises:
         PipelineError: a stage is not known to be linear.
     """
+    linearize_part = partial(linearize, transpose=transpose, is_backward=is_backward)
     if isinstance(stage, Chain):
-        children = tuple(linearize(child, transpose=transpose) for child in stage.children())
+        children = tuple(map(linearize_part, stage.children()))
         return Chain(children[::-1] if transpose else children)
     if isinstance(stage, Wrapped) and isinstance(stage.transform, Shard):  # it decides which ranks `inner` runs among
-        return stage.transform(linearize(stage.inner, transpose=transpose))
-    if isinstance(stage, Wrapped) and isinstance(stage.transform, (Setting, Tiles)):  # without a codec, no effect
-        return linearize(stage.inner, transpose=transpose)
+        return stage.transform(linearize_part(stage.inner))
+    if isinstance(stage, Wrapped) and isinstance(stage.transform, (Compress, CompressBackward)):
+        codec, inner = stage.transform.backward_codec, linearize_part(stage.inner)
+        return Compress(codec)(inner) if is_backward and codec is not None else inner
+    if isinstance(stage, Wrapped) and isinstance(stage.transform, (Setting, Tiles)):  # they change only the rounding
+        return linearize_part(stage.inner)
     if isinstance(stage, Move):
         return stage.transpose() if transpose else stage
     is_linear_reducer = isinstance(stage, Reducer) and stage.is_linear
-    if not (is_linear_reducer or isinstance(stage, (StackRanks, ScatterRows, GatherRows))):
+    if not (is_linear_reducer or isinstance(stage, (ScatterRows, GatherRows))):
         raise _build_error(stage)
     return _transpose_sender(stage) if transpose else stage
 
 
 def _transpose_sender(stage: Any) -> Pipeline:
     """Return the transpose of a linear stage that sends. Gathering and summing are transposes of each other."""
-    if isinstance(stage, StackRanks):
-        return SumScatter(stage.axis)
     if isinstance(stage, ScatterRows):
         return GatherDividedRows(stage.axis) if stage.op == "mean" else GatherRows(stage.axis)
     if isinstance(stage, GatherRows):

@@ -12,6 +12,7 @@ from torch import Tensor
 from ptcollect.engine.functional.captures import refuse_derivatives
 from ptcollect.engine.functional.collective import StateLayout, TracedCall, run_collective
 from ptcollect.engine.functional.ranks import differs_by_rank
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.traced import inspect_values, may_have_derivative, split_tensors
@@ -69,7 +70,7 @@ class TracedContext(Context):
         x.mul_(self.size)
         return total if may_have_derivative(x) else x
 
-    async def _sum_along(self, axis: str | None, x: Tensor) -> Tensor:
+    async def _sum_along(self, axis: AxisName, x: Tensor) -> Tensor:
         return self.sum_over([axis], x)
 
     def communicate(self, stage: Pipeline, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
@@ -99,7 +100,7 @@ class TracedContext(Context):
         """Apply `reducer` to `x` without compression, ignoring this context's codec."""
         return self.replace(wire=Wire()).communicate(reducer, {"value": x}, ())[0]["value"]
 
-    def sum_over(self, axes: Iterable[str | None], x: Tensor) -> Tensor:
+    def sum_over(self, axes: Iterable[AxisName], x: Tensor) -> Tensor:
         """Return the sum of `x` over the ranks of `axes`."""
         for axis in axes:
             if self.axes[axis].size > 1:

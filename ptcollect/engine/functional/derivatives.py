@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.engine.call.caller import FOR_USER, Outcome, Record
+from ptcollect.engine.distributed import engine
 from ptcollect.engine.functional import traced
 from ptcollect.engine.functional.collective import StateLayout, TracedCall, linearize, run_collective
 from ptcollect.errors import PipelineError
@@ -240,9 +241,11 @@ class _Repeated(torch.autograd.Function):
             # Each alias has its own node, at which the derivative stops even if one input was computed from another.
             inputs = [tensor.view_as(tensor) for tensor in saved[:count]]
             results = _repeat_call(repetition, inputs)
+            comparable = _repeat_ordinary_call(repetition, inputs) if _may_round_differently(repetition) else results
         variables = [tensor for tensor, is_variable in zip(inputs, repetition.is_variable, strict=True) if is_variable]
         if repetition.pipeline._traits.calls_user_code:
-            _check_user_code(repetition.pipeline, results, saved[count:], variables)
+            _refuse_captures(repetition.pipeline, results, variables)
+            _refuse_other_results(repetition.pipeline, comparable, saved[count:])
 
         pairs = [pair for pair in zip(results, cotangents, strict=True) if pair[0].requires_grad]
         if not pairs:
@@ -259,9 +262,9 @@ def _record_autocasts(tensors: Sequence[Tensor]) -> list[torch.autocast]:
     return [torch.autocast(kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)) for kind in kinds]
 
 
-def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tensor]:
-    """Run the call in traced form on `inputs`, and return the results that have a derivative."""
-    pipeline, given = repetition.pipeline, repetition.options
+def _rebuild_arguments(repetition: _Repetition, inputs: Sequence[Tensor]) -> tuple[Any, RunOptions]:
+    """Return the tree and the options of the call."""
+    given = repetition.options
     tree, params, weight = repetition.rebuild(inputs)
     options: RunOptions = {
         "group": given.group,
@@ -269,9 +272,13 @@ def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tens
         "loss_scale": given.loss_scale,
         "missing": given.missing,
     }
-    if params is not None:
-        options = add_params(options, params)
-    outcome = traced.repeat(pipeline, tree, options, FOR_USER, repetition.number)
+    return tree, options if params is None else add_params(options, params)
+
+
+def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """Run the call in traced form on `inputs`, and return the results that have a derivative."""
+    tree, options = _rebuild_arguments(repetition, inputs)
+    outcome = traced.repeat(repetition.pipeline, tree, options, FOR_USER, repetition.number)
     if repetition.has_constant_results and (unknown := outcome.variables - repetition.variable_paths):
         raise PipelineError(
             f"leaf {min(unknown)!r} has a history on another rank but not on this one, so the derivative of its result "
@@ -281,12 +288,31 @@ def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tens
     return [leaves[path] for path in repetition.result_paths]
 
 
-def _check_user_code(
-    pipeline: Pipeline, results: Sequence[Tensor], earlier_results: Sequence[Tensor], variables: Sequence[Tensor]
-) -> None:
-    """Raise unless the repeated call is the same function of the same inputs as the first."""
+def _may_round_differently(repetition: _Repetition) -> bool:
+    """Return whether the traced results cannot show that the user's code has given the same values again.
+
+    A traced call weights 16-bit leaves with other last bits, and from those a codec makes another error.
+    """
+    pipeline = repetition.pipeline
+    is_checked = pipeline._traits.calls_user_code
+    return is_checked and repetition.options.weight is not None and any(stage.loses for stage in pipeline.all_stages())
+
+
+@torch.no_grad()
+def _repeat_ordinary_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """Run the call as it first ran, and return the results that have a derivative."""
+    tree, options = _rebuild_arguments(repetition, [tensor.detach() for tensor in inputs])
+    leaves = name_leaves(engine.run(repetition.pipeline, tree, None, options, FOR_USER).tree)
+    return [leaves[path] for path in repetition.result_paths]
+
+
+def _refuse_captures(pipeline: Pipeline, results: Sequence[Tensor], variables: Sequence[Tensor]) -> None:
     if _reaches_other_variable(results, variables):
         raise PipelineError(f"a stage of {pipeline!r} has captured a tensor that requires grad; {_FIX}")
+
+
+def _refuse_other_results(pipeline: Pipeline, results: Sequence[Tensor], earlier_results: Sequence[Tensor]) -> None:
+    """Raise unless the repeated call has given the results of the first."""
     for result, earlier in zip(results, earlier_results, strict=True):
         tolerance = max(2 * torch.finfo(result.dtype).eps, 1e-5)  # traced stages round differently
         dtype = wide_dtype(result.dtype)

@@ -20,6 +20,7 @@ from ptcollect.engine.call.weights import Weighted
 from ptcollect.engine.functional.context import TracedContext
 from ptcollect.engine.functional.ranks import SharedDraws, copy_to_ranks
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtypes import has_fractions, has_little_range, select_floating, wide_dtype
 from ptcollect.foundation.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
@@ -190,7 +191,7 @@ class _TracedWeighted(Weighted):
         results, state = await self.inner.apply(inputs, state, context)
         return {path: leaf.to(tree[path].dtype) for path, leaf in results.items()}, state
 
-    def _compute_share(self, axes: tuple[str | None, ...], context: TracedContext) -> Tensor:
+    def _compute_share(self, axes: tuple[AxisName, ...], context: TracedContext) -> Tensor:
         weight = torch.as_tensor(self.weight, dtype=torch.float64)
         total = context.sum_over(axes, weight)
         if not inspect_values(torch.all, total):

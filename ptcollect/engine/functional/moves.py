@@ -12,22 +12,15 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec
-from ptcollect.engine.functional.all_gather import group_leaves
-from ptcollect.errors import PipelineError
+from ptcollect.engine.functional.move_stage import Blocks, Move, add_codecs, run_move
+from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtypes import flat_values, from_flat, has_fractions
-from ptcollect.foundation.leaves.tree import Donated, Leaves
-from ptcollect.foundation.options import Group, RunOptions
-from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.options import Group
 from ptcollect.foundation.value import read_boolean
-from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.requests import Packet
-from ptcollect.stages.comm.wire import BucketSpec
-from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
-from ptcollect.transforms.compress import compress
 
 
 @eager
@@ -36,8 +29,9 @@ def ppermute(
     perm: Iterable[tuple[int, int]],
     *,
     group: Group | None = None,
-    axis: str | None = None,
+    axis: AxisName = None,
     codec: str | Codec | None = None,
+    backward_codec: str | Codec | None = None,
     differentiable: bool | None = None,
 ) -> Any:
     r"""Send the tree of each source in `perm` to its destination.
@@ -50,8 +44,9 @@ def ppermute(
         tree: a tree of tensors of any dtype, with the same structure, shapes and dtypes on all ranks.
         perm: pairs of a source and a destination, as indices along `axis`. No two share a source or a destination.
         group: as in `RunOptions`; None: all ranks.
-        axis: name of the mesh dim to send along; ``None`` where the group has one dimension.
-        codec: a codec for the floating-point leaves, as for `compress`. A derivative takes it for the identity.
+        axis: the mesh dim to send along, or a tuple of dims; ``None`` where the group has one dimension.
+        codec: as for `all_gather`.
+        backward_codec: as for `all_gather`.
         differentiable: as for `all_gather`.
 
     Returns:
@@ -68,7 +63,8 @@ def ppermute(
     >>> shift(torch.tensor([1.0, 2.0, 3.0]))
     tensor([0., 1., 2.])
     """
-    return _run_move(Permute(_read_pairs(perm), axis), tree, group, codec, differentiable)
+    move = Permute(_read_pairs(perm), read_axis("ppermute", axis))
+    return run_move(add_codecs(move, codec, backward_codec), tree, group, differentiable)
 
 
 @eager
@@ -79,8 +75,9 @@ def all_to_all(
     *,
     tiled: bool = False,
     group: Group | None = None,
-    axis: str | None = None,
+    axis: AxisName = None,
     codec: str | Codec | None = None,
+    backward_codec: str | Codec | None = None,
     differentiable: bool | None = None,
 ) -> Any:
     r"""Split each leaf into a block for every rank, send the blocks, and join those received in rank order.
@@ -96,8 +93,9 @@ def all_to_all(
         tiled: keep the number of dims. The size of `split_axis` is then a multiple of the number of ranks, and is
             divided by it, and the blocks are concatenated along `concat_axis`.
         group: as in `RunOptions`; None: all ranks.
-        axis: name of the mesh dim to send along; ``None`` where the group has one dimension.
-        codec: a codec for the floating-point leaves, as for `compress`. A derivative takes it for the identity.
+        axis: the mesh dim to send along, or a tuple of dims; ``None`` where the group has one dimension.
+        codec: as for `all_gather`.
+        backward_codec: as for `all_gather`.
         differentiable: as for `all_gather`.
 
     Returns:
@@ -116,8 +114,8 @@ def all_to_all(
             [2, 4]])
     """
     tiled = bool(read_boolean("all_to_all(tiled=...)", tiled))
-    move = AllToAll(operator.index(split_axis), operator.index(concat_axis), tiled, axis)
-    return _run_move(move, tree, group, codec, differentiable)
+    move = AllToAll(operator.index(split_axis), operator.index(concat_axis), tiled, read_axis("all_to_all", axis))
+    return run_move(add_codecs(move, codec, backward_codec), tree, group, differentiable)
 
 
 def _read_pairs(perm: Any) -> tuple[tuple[int, int], ...]:
@@ -133,103 +131,6 @@ def _read_pairs(perm: Any) -> tuple[tuple[int, int], ...]:
     return tuple(pairs)
 
 
-def _run_move(
-    move: Move, tree: Any, group: Group | None, codec: str | Codec | None, differentiable: bool | None
-) -> Any:
-    options = RunOptions(group=group)
-    if differentiable is not None:
-        options["differentiable"] = differentiable
-    pipeline = move if codec is None else compress(codec)(move)
-    if pipeline.stateful:
-        raise PipelineError(
-            f"{move.name}(codec=...): expected a codec without a step count, got {codec!r}, which would draw the same "
-            'random numbers in every call; use one such as "sqrt8"'
-        )
-    with torch.autocast("cpu", enabled=False):  # its `cat` rejects the other 16-bit dtype
-        return pipeline(tree, **options)
-
-
-class Move(Pipeline):
-    """Base class of the pipelines that cut each leaf into rows, and send every row to one rank."""
-
-    sends = True
-    selects = True
-    _differentiates_parameters = True
-    leafwise = True
-    reports_residuals = False
-    consensus = False
-
-    def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        if context.structure and context.structure.dtensors:
-            path = next(iter(context.structure.dtensors))
-            raise PipelineError(f"{self.name}: leaf {path!r} is a DTensor; pass its .to_local()")
-        return {context.axis(self.axis, self.name): paths}
-
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        ranks = context.axes[context.axis(self.axis, self.name)].size
-        rows = {path: self.split_leaf(path, leaf, ranks) for path, leaf in tree.items()}
-        lossy = [path for path, leaf in rows.items() if context.codec and has_fractions(leaf) and leaf.numel()]
-        exact = group_leaves({path: leaf for path, leaf in rows.items() if path not in lossy})
-        moves = [self._move_exactly(bucket, context) for bucket in exact]
-        moves += [self._move_encoded(path, rows[path], context) for path in lossy]  # alone, to share no scale
-        received = {path: leaf for leaves in await context.fork(moves) for path, leaf in leaves.items()}
-        return Donated({path: self.join_rows(received[path]) for path in tree}), state
-
-    async def _move_exactly(self, leaves: Leaves, context: Context) -> Leaves:
-        columns = [leaf.resolve_conj().resolve_neg().unsqueeze(-1).flatten(1) for leaf in leaves.values()]
-        with torch.autocast("cpu", enabled=False):  # backward may run under autocast too
-            table = columns[0] if len(columns) == 1 else torch.cat(columns, dim=1)
-        if not table.numel():
-            return {path: leaf.clone() for path, leaf in leaves.items()}
-        sizes, data = [column.shape[1] for column in columns], table.contiguous().view(-1)
-        data = data.as_strided(data.shape, (1,)).view(torch.uint8)  # a single element may have any stride
-        comm = comm_for(BucketSpec(next(iter(leaves)), tuple(leaves), sizes), data, context, self.axis, self.name)
-        parts = (await self.send_bytes(data, comm)).view(table.dtype).view(table.shape).split_with_sizes(sizes, dim=1)
-        return {path: part.reshape(leaves[path].shape) for path, part in zip(leaves, parts, strict=True)}
-
-    async def _move_encoded(self, path: str, rows: Tensor, context: Context) -> Leaves:
-        comm = comm_for(BucketSpec(path, (path,), [rows.numel()]), rows, context, self.axis, self.name)
-        comm._may_be_unaligned = True
-        packets = [comm.encode(flat_values([row]).to(comm.dtype)) for row in rows]
-        data = await self.send_bytes(torch.cat([packet.data for packet in packets]), comm)
-        values = [comm.decode(Packet(part, packets[0].numel)) for part in data.chunk(len(rows))]
-        decoded = from_flat(torch.cat(values), torch.empty(rows.shape, dtype=rows.dtype, device="meta"))
-        return {path: decoded if self.receives(comm.rank) else torch.zeros_like(decoded)}
-
-    def receives(self, rank: int) -> bool:
-        """Return whether any rank sends to `rank`."""
-        return True
-
-    def split_leaf(self, path: str, leaf: Tensor, ranks: int) -> Tensor:
-        """Return `leaf` with a new first dim that has the rows to send."""
-        raise NotImplementedError
-
-    def join_rows(self, rows: Tensor) -> Tensor:
-        """Return the result that the received `rows` make up."""
-        raise NotImplementedError
-
-    async def send_bytes(self, data: Tensor, comm: Comm) -> Tensor:
-        """Send the rows whose bytes are in `data`, and return those received, in new storage."""
-        raise NotImplementedError
-
-    def send_stacked(self, rows: Tensor) -> Tensor:
-        """Return the rows that each virtual rank receives. The first dim of `rows` is the rank along the axis."""
-        raise NotImplementedError
-
-    def transpose(self) -> Move:
-        """Return the move that sends every row back."""
-        raise NotImplementedError
-
-    def move_stacked(self, path: str, leaf: Tensor, context: Context) -> Tensor:
-        """Return the result without a codec, for a `leaf` whose first dim is the virtual rank."""
-        sizes = [each.size for each in context.axes.values()]
-        dim = [*context.axes].index(context.axis(self.axis, self.name))
-        rows = torch.vmap(lambda own: self.split_leaf(path, own, sizes[dim]))(leaf)
-        by_axis = torch.unflatten(rows, 0, sizes).movedim((dim, len(sizes)), (0, 1))
-        received = self.send_stacked(by_axis).movedim((0, 1), (dim, len(sizes))).flatten(0, len(sizes) - 1)
-        return torch.vmap(self.join_rows)(received).clone(memory_format=torch.contiguous_format)
-
-
 @dataclass(frozen=True, repr=False)
 class Permute(Move):
     """The pipeline of `ppermute`. A leaf is one row."""
@@ -237,10 +138,10 @@ class Permute(Move):
     name = "ppermute"
 
     perm: tuple[tuple[int, int], ...]
-    axis: str | None = None
+    axis: AxisName = None
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        ranks = context.axes[context.axis(self.axis, self.name)].size
+        ranks = context._locate(self.axis, self.name).size
         for pair in self.perm:
             if not 0 <= min(pair) <= max(pair) < ranks:
                 raise ValueError(f"ppermute(perm): expected ranks from 0 to {ranks - 1}, got the pair {pair}")
@@ -255,7 +156,10 @@ class Permute(Move):
     def join_rows(self, rows: Tensor) -> Tensor:
         return rows[0].contiguous()
 
-    async def send_bytes(self, data: Tensor, comm: Comm) -> Tensor:
+    async def count_rows(self, ranks: int, context: Context) -> Blocks:
+        return Blocks([1], [1])
+
+    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
         rank, raw = comm.rank, comm.replace(codec=Cast(torch.uint8), dtype=torch.uint8)
         pairs = [(source, target) for source, target in self.perm if source != target]
         send = {target: Packet(data, len(data)) for source, target in pairs if source == rank}
@@ -284,7 +188,7 @@ class AllToAll(Move):
     split_axis: int
     concat_axis: int
     tiled: bool = False
-    axis: str | None = None
+    axis: AxisName = None
 
     def split_leaf(self, path: str, leaf: Tensor, ranks: int) -> Tensor:
         if not all(-leaf.ndim <= dim < leaf.ndim for dim in (self.split_axis, self.concat_axis)):
@@ -306,12 +210,15 @@ class AllToAll(Move):
         dim = self.concat_axis % (rows.ndim - 1)
         return rows.movedim(0, dim).flatten(dim, dim + 1).contiguous()
 
-    async def send_bytes(self, data: Tensor, comm: Comm) -> Tensor:
+    async def count_rows(self, ranks: int, context: Context) -> Blocks:
+        return Blocks([1] * ranks, [1] * ranks)
+
+    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
         received: Tensor = await comm.all_to_all(data) if comm.size > 1 else data.clone()
         return received
 
     def send_stacked(self, rows: Tensor) -> Tensor:
-        return rows.transpose(0, 1)
+        return rows.transpose(0, 2)
 
     def transpose(self) -> Move:
         return AllToAll(self.concat_axis, self.split_axis, self.tiled, self.axis)

@@ -10,6 +10,7 @@ from torch import Tensor
 from ptcollect.engine.distributed.process_groups import axes_of
 from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import Leaves, Structure, flatten
 from ptcollect.foundation.options import Group
@@ -19,7 +20,7 @@ Tree = TypeVar("Tree")
 
 
 @eager
-def own_shard(tree: Tree, *, group: Group | None = None, axis: str | None = None) -> Tree:
+def own_shard(tree: Tree, *, group: Group | None = None, axis: AxisName = None) -> Tree:
     r"""Return the rows of each leaf that this rank owns in `reduce_scatter` and `gather_shards`. Nothing is sent.
 
     .. math:: y_r = x[r k : (r + 1) k], \qquad k = \lceil m / n \rceil
@@ -30,7 +31,7 @@ def own_shard(tree: Tree, *, group: Group | None = None, axis: str | None = None
     Args:
         tree: a tree of tensors; a scalar counts as one row, and ``None`` stays ``None``.
         group: the ranks, as in `RunOptions`; None: all.
-        axis: name of the mesh dim that divides the rows; ``None`` where the group has one dimension.
+        axis: the mesh dim that divides the rows, or a tuple of dims; ``None`` where the group has one dimension.
 
     Returns:
         A tree of the same structure. Its leaves are views of those of `tree`, or copies under `vmap`.
@@ -51,7 +52,7 @@ def own_shard(tree: Tree, *, group: Group | None = None, axis: str | None = None
 
 
 @eager
-def pad_shard(shards: Tree, *, like: Any, group: Group | None = None, axis: str | None = None) -> Tree:
+def pad_shard(shards: Tree, *, like: Any, group: Group | None = None, axis: AxisName = None) -> Tree:
     r"""Pad this rank's shard of each leaf with zeros to the whole shape, as `gather_shards` needs. Nothing is sent.
 
     .. math:: y[r k : (r + 1) k] = x_r, \qquad k = \lceil m / n \rceil, \qquad y = 0 \text{ elsewhere}
@@ -89,11 +90,11 @@ def _flatten_plain(tree: object, caller: str) -> tuple[Leaves, Structure]:
     return leaves, structure
 
 
-def _locate_rank(group: Group | None, axis: str | None, caller: str) -> Axis:
+def _locate_rank(group: Group | None, axis: AxisName, caller: str) -> Axis:
     virtual = active_ranks.get()
     group = choose_group(group, names_axis=axis is not None)
     context = Context(axes_of(group) if virtual is None else virtual.locate_rank())
-    return context.axes[context.axis(axis, caller)]
+    return context._locate(read_axis(caller, axis), caller)
 
 
 def _cut_rows(path: str, leaf: Tensor, place: Axis) -> Tensor:

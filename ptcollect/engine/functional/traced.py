@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, cast
@@ -27,6 +28,7 @@ from ptcollect.engine.functional.context import TracedContext, TracedNonFinite
 from ptcollect.engine.functional.lifting import lift
 from ptcollect.engine.functional.ranks import active_ranks, copy_to_ranks
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtypes import fresh_copy, select_floating
 from ptcollect.foundation.leaves.history import copies_without_history
 from ptcollect.foundation.leaves.traced import (
@@ -49,6 +51,8 @@ from ptcollect.stages.stage_internals import Sent
 
 _call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
 """A group, or the first dim of a mesh -> all members -> their traced calls. A new group counts from zero."""
+_virtual_calls = itertools.count(1)
+"""Numbers the calls under `vmap`, for `Wire.differentiated_call`."""
 
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: RunOptions, caller: Caller) -> Outcome:
@@ -124,7 +128,7 @@ class _TracedSteps(CallSteps):
             self.weight = read_weight(self.weight)
         weight = 1.0 if isinstance(self.weight, Tensor) else self.weight  # a tensor is checked in `read`
         options = Options.read({**given, "weight": weight, "donate": False, "differentiable": False})
-        axes: dict[str | None, Axis] = {None: Axis(0, 1)}
+        axes: dict[AxisName, Axis] = {None: Axis(0, 1)}
         if self.virtual is not None:
             if options.group is not None:
                 raise PipelineError(
@@ -179,8 +183,9 @@ class _TracedSteps(CallSteps):
         inputs = inputs._replace(variables=self._find_variables(inputs))
         if self.compares:
             inputs = self._compare_with_peers(inputs)
-        if self.sends and self.virtual is None:
-            inputs = inputs._replace(context=inputs.context.replace(call_number=self._count_call()))
+        if self.sends:
+            number = self._count_call() if self.virtual is None else next(_virtual_calls)
+            inputs = inputs._replace(context=inputs.context.replace(call_number=number))
         return inputs
 
     def _compare_with_peers(self, inputs: Inputs) -> Inputs:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
@@ -12,6 +13,7 @@ from torch import Tensor
 from ptcollect.engine.call.endpoint import Endpoint
 from ptcollect.engine.simulation.link import Link
 from ptcollect.engine.simulation.network import members
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.value import whole_number
 from ptcollect.stages.comm.context import Axis
 from ptcollect.stages.comm.nodes import Nodes
@@ -42,7 +44,7 @@ class Cluster:
         """Whether collectives are native calls in a stream. Delayed rounds go through the host on any backend."""
         self.labels = _read_labels(caller, nodes, link, self.size)
         """The node of each rank."""
-        self._nodes: dict[range, Nodes] = {}
+        self._nodes: dict[Sequence[int], Nodes] = {}
 
     def make_endpoint(self, rank: int, name: str, tree: Any) -> Endpoint:
         """Return the `Endpoint` of a simulated `rank`, which holds its position in the mesh.
@@ -50,17 +52,18 @@ class Cluster:
         When NCCL is simulated, all leaves of `tree` are treated as GPU tensors, whatever their actual device.
         """
         groups = {axis: members(self.shape, rank, axis) for axis in self.shape}
-        axes: dict[str | None, Axis] = {axis: Axis(group.index(rank), len(group)) for axis, group in groups.items()}
-        endpoint = Endpoint(axes, name, find_nodes=lambda axis: self._find_nodes(groups[axis]))
+        axes: dict[AxisName, Axis] = {axis: Axis(group.index(rank), len(group)) for axis, group in groups.items()}
+        endpoint = Endpoint(axes, name, find_nodes=lambda axis: self._find_nodes(members(self.shape, rank, axis)))
         if self.in_stream:
             leaves = optree.tree_leaves(tree, namespace="ptcollect")
             kinds = {"cpu", *(leaf.device.type for leaf in leaves if isinstance(leaf, Tensor))}
             endpoint.streamed = frozenset((axis, kind) for axis in axes for kind in kinds)
         return endpoint
 
-    def _find_nodes(self, group: range) -> Nodes:
+    def _find_nodes(self, group: Sequence[int]) -> Nodes:
         if group not in self._nodes:
-            self._nodes[group] = Nodes([self.labels[rank] for rank in group], has_siblings=group.step > 1)
+            has_siblings = all(b - a > 1 for a, b in itertools.pairwise(sorted(group)))
+            self._nodes[group] = Nodes([self.labels[rank] for rank in group], has_siblings=has_siblings)
         return self._nodes[group]
 
 

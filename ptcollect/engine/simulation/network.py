@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import torch
@@ -17,7 +17,7 @@ from ptcollect.stages.comm.layouts import UNEQUAL_LAYOUTS
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request
 
 
-def members(shape: Mapping[Any, int], rank: int, axis: Any) -> range:
+def members(shape: Mapping[Any, int], rank: int, axis: Any) -> Sequence[int]:
     """Return the ranks in the group of `rank` along `axis` of a mesh of this `shape`, in order and including `rank`.
 
     >>> (
@@ -25,7 +25,14 @@ def members(shape: Mapping[Any, int], rank: int, axis: Any) -> range:
     ...     members({"node": 2, "local": 4}, 5, "local"),
     ... )
     (range(1, 9, 4), range(4, 8))
+    >>> members({"node": 2, "local": 2}, 0, ("local", "node"))
+    (0, 2, 1, 3)
     """
+    if isinstance(axis, tuple):
+        ranks = [rank]
+        for dim in axis:
+            ranks = [member for each in ranks for member in members(shape, each, dim)]
+        return tuple(ranks)
     names = list(shape)
     stride = math.prod(shape[name] for name in names[names.index(axis) + 1 :])
     first = rank - rank // stride % shape[axis] * stride
@@ -68,7 +75,7 @@ class Network:
 class _Waiting:
     """The base class of a simulated rank's pending communication requests. `me` is the rank's index in `group`."""
 
-    def __init__(self, network: Network, request: Request[Any], task: Task, group: range, me: int) -> None:
+    def __init__(self, network: Network, request: Request[Any], task: Task, group: Sequence[int], me: int) -> None:
         self.network, self.request, self.group, self.me = network, request, group, me
         self.round = task.round
         self.wait = Wait(1, 0.0)
@@ -83,7 +90,7 @@ class WaitingForMail(_Waiting):
 
     request: Exchange
 
-    def __init__(self, network: Network, request: Exchange, task: Task, group: range, me: int) -> None:
+    def __init__(self, network: Network, request: Exchange, task: Task, group: Sequence[int], me: int) -> None:
         super().__init__(network, request, task, group, me)
         self.boxes = {peer: (group, peer, me, task.tag) for peer, (_, size) in request.receive.items() if size}
         network.expected.update(self.boxes.values())
@@ -133,7 +140,9 @@ class WaitingForAll(_Waiting):
 
     request: AllReduce
 
-    def __init__(self, network: Network, request: AllReduce, task: Task, group: range, me: int, number: int) -> None:
+    def __init__(
+        self, network: Network, request: AllReduce, task: Task, group: Sequence[int], me: int, number: int
+    ) -> None:
         super().__init__(network, request, task, group, me)
         self.key = group, number
         self.parts = network.collectives[self.key]

@@ -24,12 +24,14 @@ from ptcollect.engine.simulation.cluster import Cluster
 from ptcollect.engine.simulation.link import Link
 from ptcollect.engine.simulation.network import members
 from ptcollect.engine.simulation.speed import Speeds
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.options import Check, Options
 from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import canonical
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.context import Axis, locate_rank
 from ptcollect.stages.comm.requests import AllReduce, Collective, Exchange, Level, Packet, Request
 from ptcollect.stages.pipeline import Pipeline
 
@@ -82,7 +84,7 @@ class OneRank(Tracer):
         self.even = True
         """Whether the messages of each exchange have had one size, so that other ranks send as many bytes."""
         self.cluster, self.shape, self.rank, self.link, self.speeds = cluster, cluster.shape, rank, link, speeds
-        self.place = {axis: members(self.shape, rank, axis).index(rank) for axis in self.shape}
+        self.axes = {axis: Axis(members(self.shape, rank, axis).index(rank), size) for axis, size in self.shape.items()}
         self.traffic = Traffic()
         self.bytes_between_nodes = 0.0
         """The payload that leaves the node, as the mean over the node's ranks."""
@@ -191,7 +193,7 @@ class OneRank(Tracer):
                 f"{request.about.stage} runs collectives on unequal subgroups of ranks ({request.origin})"
             )
         self.made += 1
-        rank, size = self.place[comm.about.axis], self.shape[comm.about.axis]
+        rank, size = locate_rank(self.axes, comm.about.axis)
         offsets = tuple(sorted((peer - rank) % size for peer in request.ranks if peer != rank))
         is_local = len(request.ranks) < comm.size and request.ranks == comm.within_node
         return offsets, request.part * request.tensor.itemsize, is_local
@@ -199,13 +201,13 @@ class OneRank(Tracer):
     # Messages ---------------------------------------------------------------------------------------------------------
 
     def _post(self, request: Request[Any], task: Task) -> _Reply:
-        axis = request.about.axis if request.about.axis in self.shape else next(iter(self.shape))
+        axis = next(iter(self.shape)) if request.about.axis is None else request.about.axis
         if isinstance(request, _Again):
             _, offsets, size, is_local, _ = request.made
             self._count_between_nodes(axis, offsets, size * request.times, is_local=is_local)
             arrival = self._arrival(axis, offsets, size, request.times, is_local=is_local)
             return _Reply(request.about.stage, arrival, None)
-        self.traffic.count(request, self.place[axis], self.shape[axis])
+        self.traffic.count(request, *locate_rank(self.axes, axis))
         self.host_seconds += self._estimate_host_seconds(request)
         exchange = request.as_exchange() if isinstance(request, Collective) else request
         assert isinstance(exchange, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
@@ -221,9 +223,9 @@ class OneRank(Tracer):
             way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
             self.bytes_between_nodes += size * way.uplink_share
 
-    def _messages(self, request: Exchange, axis: str | None) -> tuple[tuple[int, ...], int]:
+    def _messages(self, request: Exchange, axis: AxisName) -> tuple[tuple[int, ...], int]:
         """Return the rank offsets that this rank sends to, and the size of the largest message in bytes."""
-        rank, size = self.place[axis], self.shape[axis]
+        rank, size = locate_rank(self.axes, axis)
         self.made += 1 + len(request.send)
         if len(request.send) != len(request.receive):
             raise NotAlikeError(

@@ -255,7 +255,7 @@ class _Rank:
         self.groups = {axis: members(cluster.shape, rank, axis) for axis in cluster.shape}
         self.traffic = Traffic()
         self.checks_order = cluster.in_stream and not pipeline._traits.has_symmetric_requests
-        self.started: defaultdict[range, int] = defaultdict(int)
+        self.started: defaultdict[Sequence[int], int] = defaultdict(int)
         self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
         call = CallSteps(pipeline, state, endpoint, options, FOR_USER)
         self.steps: Generator[Posted, None, Any] = drive(call.run(tree), self._post)
@@ -292,7 +292,10 @@ class _Rank:
         return f"rank {self.rank} has ended"
 
     def _post(self, request: Request[Any], task: Task) -> Waiting:
-        group = self.groups.get(request.about.axis) or next(iter(self.groups.values()))
+        axis = request.about.axis
+        if isinstance(axis, tuple) and axis not in self.groups:
+            self.groups[axis] = members(self.cluster.shape, self.rank, axis)
+        group = self.groups.get(axis) or next(iter(self.groups.values()))
         me = group.index(self.rank)
         self.traffic.count(request, me, len(group))
         among: Sequence[int] = range(len(group))  # NCCL has a communicator for each set of ranks

@@ -15,6 +15,7 @@ from torch import Tensor
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.padding import Padding, confine_codec, plan_padding
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.caches import LEAF_BYTES, cache_by_size
 from ptcollect.foundation.leaves.dtypes import accumulation_dtype
 from ptcollect.stages.comm.context import Context
@@ -33,7 +34,7 @@ class BucketLayout(NamedTuple):
     """All that decides how a bucket is sent."""
 
     stage: str
-    axis: str | None
+    axis: AxisName
     subgroup: tuple[int, ...]
     level: Level | None
     label: str
@@ -63,7 +64,7 @@ class BucketPlan(NamedTuple):
 
 
 def find_bucket_plan(
-    bucket: BucketSpec, like: Tensor, context: Context, axis: str | None, stage: str, rule: PaddingRule | None = None
+    bucket: BucketSpec, like: Tensor, context: Context, axis: AxisName, stage: str, rule: PaddingRule | None = None
 ) -> BucketPlan:
     """Return the plan with which `stage` sends `bucket` along `axis`, a key of ``context.axes``.
 

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.window import MIN_WINDOW
@@ -42,10 +43,13 @@ class Prefetcher(Protocol):
 class Links:
     """What the group's transports offer to the stages. This is the part of an `Endpoint` that they may read."""
 
-    allocators: dict[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
+    allocators: dict[AxisName, Callable[[int], Tensor]] = field(default_factory=dict)
     """Maps an axis to an allocator of CPU packets that peers can read without a copy, if its transport has one."""
     streamed: Streamed = frozenset()
-    """The pairs of an axis and a device type whose transfers are queued in the device's stream."""
+    """The pairs of an axis and a device type whose transfers are queued in the device's stream.
+
+    A joint axis has the backends of its first dim.
+    """
     prefetcher: Prefetcher | None = None
     """Runs calls in the background during local steps. Set only if all of a call's communication is prefetched."""
 

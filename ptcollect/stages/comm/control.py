@@ -9,8 +9,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import torch
 
 from ptcollect.codecs.cast import Cast
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.stages.comm.comm import Comm
-from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.context import Context, locate_rank
 from ptcollect.stages.comm.requests import About, Packet
 
 _SWAP_DIGITS = bytes.maketrans(b"\x00\x0101", b"01\x00\x01")
@@ -79,10 +80,10 @@ async def _exchange(send: Mapping[int, bytes], recv: Mapping[int, int], comm: Co
     return {peer: bytes(packet.data.tolist()) for peer, packet in received.items()}  # numpy may not be installed
 
 
-def make_control_comm(context: Context, axis: str | None, stage: str) -> Comm:
+def make_control_comm(context: Context, axis: AxisName, stage: str) -> Comm:
     """Create a `Comm` for control messages along `axis`, which use the CPU and are counted apart from payloads."""
     axis = context.axis(axis, stage)
-    rank, size = context.axes[axis]
+    rank, size = locate_rank(context.axes, axis)
     about = About(axis, stage, subgroup=context.subgroups.get(axis, ()))
     return Comm(about, rank, size, _BYTES, torch.uint8, _CPU, control=True)
 
@@ -114,6 +115,15 @@ async def gather_bytes(mine: bytes, comm: Comm) -> list[bytes]:
     """
     lengths = await gather_records(len(mine).to_bytes(8, "little"), comm)
     return await gather_records(mine, comm, [int.from_bytes(length, "little") for length in lengths])
+
+
+async def exchange_counts(counts: Sequence[int], comm: Comm) -> list[int]:
+    """Send ``counts[p]`` to each rank p, and return the count that each rank has for this one."""
+    peers = [peer for peer in range(comm.size) if peer != comm.rank]
+    records = {peer: count.to_bytes(8, "little") for peer, count in enumerate(counts)}
+    if peers:
+        records |= await _exchange({peer: records[peer] for peer in peers}, dict.fromkeys(peers, 8), comm)
+    return [int.from_bytes(records[peer], "little") for peer in range(comm.size)]
 
 
 async def gather_numbers(mine: Sequence[float], comm: Comm) -> list[tuple[float, ...]]:

@@ -11,22 +11,23 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.padding import Padding
+from ptcollect.foundation.axis_names import AxisName
 from ptcollect.foundation.leaves.dtypes import flat_values
 from ptcollect.foundation.state.spans import Spans, expand_residual
 from ptcollect.foundation.torch_internals import untracked_views
-from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.context import Context, locate_rank
 
 Item = TypeVar("Item")
 
 
-def count_parts(context: Context, axes: Iterable[str | None]) -> int:
+def count_parts(context: Context, axes: Iterable[AxisName]) -> int:
     """Return the number of equal parts for which a bucket must be padded.
 
     It is a common multiple of all the chunk counts that reducers along the mesh dims `axes` may use.
     """
     parts = 1 if context.twins is None else context.twins.size
     for axis in axes:
-        size = context.axes[axis].size
+        size = locate_rank(context.axes, axis).size
         nodes = context.find_nodes(axis) if context.find_nodes is not None and size > 2 else None  # it may connect
         rows = nodes.smallest * len(nodes.ranks) if nodes is not None and nodes.has_two_levels else 1
         parts *= math.lcm(size, rows)

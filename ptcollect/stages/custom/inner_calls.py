@@ -18,7 +18,7 @@ def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: C
     Raise a PipelineError if the shapes in `tree` do not match the stage's state, or if the stage is a `compress`
     that overrides a codec set by the custom transform.
     """
-    if stage.name == "compress":
+    if stage.name == "compress" and stage.loses:  # otherwise it only has a backward codec
         _check_codec(stage, context)
     elif stage.stateful and not stage.engine_hints.packs_state:
         _check_shapes(stage, tree, states[0], context)

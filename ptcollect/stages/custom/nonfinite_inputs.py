@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import AxisName, list_dims
 from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
@@ -109,7 +110,7 @@ class Marks:
             if not paths or context.axes[axis].size == 1:
                 continue
             device = tree[paths[0]].device
-            if self.is_traced or (axis, device.type) in context.call.links.streamed:
+            if self.is_traced or (list_dims(axis)[0], device.type) in context.call.links.streamed:
                 marks |= await _sum_marks(marks, paths, device, context, axis)
             else:
                 found = await any_of(paths, _read_marks(marks), context.along([axis]))
@@ -156,9 +157,7 @@ class _RefuseHidden(Pipeline):
         return tree, state
 
 
-async def _sum_marks(
-    marks: Leaves, paths: list[str], device: torch.device, context: Context, axis: str | None
-) -> Leaves:
+async def _sum_marks(marks: Leaves, paths: list[str], device: torch.device, context: Context, axis: AxisName) -> Leaves:
     finite = torch.zeros((), dtype=torch.float32, device=device)
     own = torch.stack([marks.get(path, finite).to(device) for path in paths])
     total = await context._sum_along(axis, (own * 0).float())  # 0 or NaN, whose sum cannot overflow

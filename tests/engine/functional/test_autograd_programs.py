@@ -1,12 +1,14 @@
 """Programs with calls and no flag, on real ranks, have the derivatives of one process in float64."""
 
 import random
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
@@ -29,6 +31,24 @@ def weigh(xs):
     return torch.tensordot(weights / weights.sum(), xs, 1).expand_as(xs)
 
 
+def count_rows(n):
+    """Return how many of each rank's n rows go to each rank. Some blocks are empty, and the last rank gets none."""
+    return [[rank, n - rank, *[0] * (n - 2)] for rank in range(n)] if n > 2 else [[2, 0], [2, 0]]
+
+
+def scale_at_experts(x, sizes, **options):
+    """Send the rows away, scale them by a sum over all that their rank receives, and fetch them back."""
+    rows, received = pc.ragged_all_to_all(x, sizes, **options)
+    return pc.ragged_all_to_all(rows * rows.sin().sum(0), received, **options)[0]
+
+
+def scale_by_destination(xs):
+    n = len(xs)
+    destinations = torch.stack([torch.arange(n).repeat_interleave(torch.tensor(row)) for row in count_rows(n)])
+    sums = xs.new_zeros(n, 2).index_add(0, destinations.flatten(), xs.sin().flatten(0, 1))
+    return xs * sums[destinations]
+
+
 # Each operation maps a rank's n x 2 matrix. Its oracle maps those of all ranks, stacked.
 OPERATIONS = [
     (MEAN, lambda xs: xs.mean(0).expand_as(xs)),
@@ -44,13 +64,29 @@ OPERATIONS = [
     (lambda x: pc.all_gather(x[1:2], tiled=True), lambda xs: xs[:, 1].expand_as(xs)),
     (lambda x: pc.own_shard(pc.reduce_scatter("sum")(x)) * x, lambda xs: xs.sum(0).unsqueeze(1) * xs),
     (torch.tanh, torch.tanh),
+    (lambda x: scale_at_experts(x, count_rows(len(x))[dist.get_rank()]), scale_by_destination),
 ]
 
 
+def list_joint_operations(mesh, axis, ranks):
+    """Return operations along the joint `axis`, which lists the `ranks` of `mesh` in that order."""
+    on, n, index = {"group": mesh, "axis": axis}, len(ranks), ranks.index(dist.get_rank())
+    operations = [
+        (partial(pc.average(axis=axis), group=mesh), lambda xs: xs.mean(0).expand_as(xs)),
+        (partial(pc.broadcast(1, axis=axis), group=mesh), lambda xs: xs[1].expand_as(xs)),
+        (lambda x: pc.ppermute(x, [(each, (each + 1) % n) for each in range(n)], **on), lambda xs: xs.roll(1, 0)),
+        (lambda x: pc.all_to_all(x, 0, 0, **on), lambda xs: xs.transpose(0, 1)),
+        (lambda x: pc.all_gather(x[0], **on), lambda xs: xs[:, 0].expand_as(xs)),
+        (lambda x: scale_at_experts(x, count_rows(n)[index], **on), scale_by_destination),
+    ]
+    inverse = torch.tensor(ranks).argsort()
+    return [(function, lambda xs, oracle=oracle: oracle(xs[ranks])[inverse]) for function, oracle in operations]
+
+
 def run_program(functions, weight):
-    """Apply `functions` in turn, each to a mix of two earlier values, and return the loss."""
-    values = [weight.sin(), weight.cos()]
-    for function in functions:
+    """Apply the first of `functions` to the leaf `weight`, and each other to a mix of two values. Return the loss."""
+    values = [weight.cos(), functions[0](weight)]
+    for function in functions[1:]:
         values.append(function(values[-1] * values[-2] + 0.5))
     return values[-1].square().sum()
 
@@ -62,8 +98,20 @@ def differentiate_twice(loss, weight):
 
 @on_ranks(2, 3)
 def test_random_programs_have_the_first_and_second_derivatives_of_one_process(rank, n):
-    for seed in range(12):
-        functions, oracles = zip(*random.Random(seed).choices(OPERATIONS, k=4), strict=True)
+    check_random_programs(rank, n, OPERATIONS, range(12))
+
+
+@on_ranks(4)
+def test_random_programs_along_joint_axes_have_the_derivatives_of_one_process(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("a", "b"))
+    operations = list_joint_operations(mesh, ("a", "b"), [0, 1, 2, 3])
+    operations += list_joint_operations(mesh, ("b", "a"), [0, 2, 1, 3])
+    check_random_programs(rank, n, operations, range(6))
+
+
+def check_random_programs(rank, n, operations, seeds):
+    for seed in seeds:
+        functions, oracles = zip(*random.Random(seed).choices(operations, k=4), strict=True)
         stacked = torch.randn(n, n, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
         weight = stacked[rank].clone().requires_grad_()
         stacked.requires_grad_()

@@ -9,6 +9,7 @@ import ptcollect as pc
 from tests.support.ranks import on_ranks
 
 MEAN, SUM = pc.average(axis="data"), pc.all_reduce(op="sum", axis="expert")
+ALL = pc.average(axis=("data", "expert"))
 
 
 def compute_loss(x):
@@ -17,7 +18,8 @@ def compute_loss(x):
     shifted = pc.ppermute(routed, shift, axis="data")
     rows = pc.all_gather(shifted.sin(), axis="expert", tiled=True)
     scale = 1 + pc.axis_index("data") + 10 * pc.axis_index("expert")
-    return scale * (MEAN(x * x) * SUM(x)).sum() + scale * rows[1:].sum()
+    second = pc.all_gather(x, axis=("expert", "data"))[1]
+    return scale * ((MEAN(x * x) * SUM(x)).sum() + rows[1:].sum() + (second * ALL(x)).sum())
 
 
 def compute_expected(inputs, lines):
@@ -26,6 +28,7 @@ def compute_expected(inputs, lines):
     rows = x.transpose(1, 2).roll(1, 0).sin().flatten(1, 2)[:, 1:].sum((1, 2))
     scale = 1 + torch.arange(lines)[:, None] + 10 * torch.arange(2)
     losses = scale * (((x * x).mean(0, keepdim=True) * x.sum(1, keepdim=True)).sum((2, 3)) + rows[:, None])
+    losses = losses + scale * (x[1, 0] * x.mean((0, 1))).sum()
     return torch.autograd.grad(losses.sum(), x)[0].view_as(inputs), losses.detach().flatten()
 
 

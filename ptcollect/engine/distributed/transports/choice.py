@@ -304,7 +304,7 @@ def connect_device(
     Each rank is numbered by its position in `ranks`. `has_device_transport` must be true for `device`.
     """
     rank, is_whole = ranks.index(members.rank), list(ranks) == list(range(members.size))
-    subset = None if is_whole else [members.global_ranks[each] for each in ranks]
+    subset = None if is_whole and members.is_whole_group else [members.global_ranks[each] for each in ranks]
     # NCCL blocks the store's connection while it waits for rank 0, so enter it only once rank 0 is there.
     if rank == 0:
         store.set("ready", "1")
