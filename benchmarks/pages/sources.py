@@ -34,6 +34,7 @@ MEASURED = (
         f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",
         "|".join(SITE_CONTENDERS),
     ),
+    Source("Experts", "exchanges --only experts --save", "experts"),
     Source("The core in plain torch", "core_speed --save"),
     Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),
 )
@@ -49,6 +50,7 @@ PREDICTED = (
 IN_RESULTS = (
     Source("Hooks and direct calls", "finetune_readme --save"),
     Source("One call", "readme_chain --only calls --save", "calls"),
+    Source("Differentiable exchanges", "exchanges --only calls --save", "calls"),
     Source("Sharded optimizers", "sharded_step --save", "100mbit"),
     Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),

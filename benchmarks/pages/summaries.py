@@ -33,7 +33,7 @@ from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import MEASURED, SITE_CONTENDERS, TIMINGS, Source, list_source_rows
 from benchmarks.pages.tables import format_table
-from benchmarks.sync import core_speed, direct_call
+from benchmarks.sync import core_speed, direct_call, exchanges
 from benchmarks.sync.link_speed import CONTENDERS, LINKS, ONE_RANK, OTHER_CONTENDERS
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
@@ -213,6 +213,10 @@ SUMMARIES = {
     "predicted_steps": format_predicted_steps,
     "predicted_ratios": lambda: format_ratios(read_results("predicted_steps")["steps"]["rows"]),
     "core_speed": lambda: core_speed.format_calls(read_results("core_speed")["calls"]["seconds"]),
+    "experts": lambda: exchanges.format_experts(read_results("exchanges")["experts"]),
+    "exchanges": lambda: add_source(
+        exchanges.format_calls(read_results("exchanges")["calls"]["seconds"]), "Differentiable exchanges"
+    ),
     "one_machine": lambda: add_source(
         one_machine.format_rows(read_results("one_machine")["steps"]["rows"]), "One machine without NVLink"
     ),

@@ -23,6 +23,8 @@ class Traits(Generic[P]):
         """0 once a direct call has had a tensor."""
         self.derivative_kind: Any = None
         """How the results of a call get their derivative, once one has needed that; see `attach_derivative`."""
+        self.linear_forms: dict[tuple[bool, bool], Any] = {}
+        """The results of `linearize`, by its options."""
         self.direct_calls = 0
         self.has_capture = False
         """Whether custom code reads a tensor with a derivative beside its arguments; see `start_watch`."""

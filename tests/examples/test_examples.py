@@ -79,6 +79,16 @@ def test_hsdp_mesh_example_matches_one_process_and_reports_its_bytes():
     assert re.findall(r"in each step: (\d+) bytes", output) == ["1220", "400"]
 
 
+def test_routed_experts_learn_as_well_with_a_quarter_of_the_bytes():
+    output = run_copy("routed_experts.py", "--steps", "30", "--tokens", "1024")
+    (exact, exact_megabytes), (loss, megabytes) = (
+        map(float, each) for each in re.findall(r"loss (.+), (.+) MB", output)
+    )
+    assert exact < 1.5  # from about 2.3
+    assert loss == pytest.approx(exact, rel=0.02)
+    assert megabytes < 0.3 * exact_megabytes
+
+
 def test_experts_example_matches_single_process_training():
     output = run_copy("experts.py")
     assert "rank 0 with the experts 0, 1: loss" in output

@@ -13,7 +13,7 @@ from torch import Tensor
 from ptcollect.codecs.codec import Codec
 from ptcollect.engine.call.caller import AUXILIARY
 from ptcollect.engine.distributed import engine
-from ptcollect.engine.functional.move_stage import Blocks, Move, add_codecs, run_move
+from ptcollect.engine.functional.move_stage import Blocks, Move, find_pipeline, run_move
 from ptcollect.engine.functional.moves import AllToAll
 from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.foundation.axis_names import AxisName, read_axis
@@ -83,7 +83,7 @@ def all_gather(
     tiled = read_boolean("all_gather(tiled=...)", tiled)
     axis = read_axis("all_gather", axis)
     group = choose_group(group, names_axis=axis is not None)
-    pipeline = add_codecs(StackRanks(axis), codec, backward_codec)
+    pipeline = find_pipeline(StackRanks(axis), codec, backward_codec)
     stack = partial(run_move, pipeline, group=group, differentiable=differentiable)
     with torch.autocast("cpu", enabled=False):  # its `cat` rejects the other 16-bit dtype
         gathered = _concatenate_ranks(tree, stack, axis, group) if tiled else stack(tree)

@@ -153,7 +153,11 @@ class TracedCall:
         if not self.derivatives:
             return self.stage
         is_backward = self.derivatives[-1] == "backward"
-        linear = linearize(self.stage, transpose=self.derivatives.count("backward") % 2 == 1, is_backward=is_backward)
+        transpose = self.derivatives.count("backward") % 2 == 1
+        forms = self.stage._traits.linear_forms
+        if (transpose, is_backward) not in forms:
+            forms[transpose, is_backward] = linearize(self.stage, transpose=transpose, is_backward=is_backward)
+        linear: Pipeline = forms[transpose, is_backward]
         codec = self.context.wire.backward_codec
         return Compress(codec)(linear) if is_backward and codec is not None else linear
 

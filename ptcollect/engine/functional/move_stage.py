@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections import defaultdict
 from collections.abc import Sequence
@@ -183,6 +184,19 @@ def _decode_blocks(packets: Sequence[Tensor], blocks: Sequence[Tensor], comm: Co
 
 
 # The calls.
+
+
+def find_pipeline(move: Move, codec: str | Codec | None, backward_codec: str | Codec | None) -> Pipeline:
+    """Return `add_codecs` from a cache, because deriving a new pipeline's traits takes a fifth of a small call."""
+    has_only_names = all(each is None or isinstance(each, str) for each in (codec, backward_codec))
+    return (_share_pipeline if has_only_names else add_codecs)(move, codec, backward_codec)
+
+
+@functools.lru_cache(maxsize=128)
+def _share_pipeline(move: Move, codec: Any, backward_codec: Any) -> Pipeline:
+    pipeline = add_codecs(move, codec, backward_codec)
+    pipeline._traits.empty_calls_left = 0  # unrelated calls share it, so its first calls say nothing about any of them
+    return pipeline
 
 
 def add_codecs(move: Move, codec: str | Codec | None, backward_codec: str | Codec | None) -> Pipeline:

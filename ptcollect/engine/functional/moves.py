@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec
-from ptcollect.engine.functional.move_stage import Blocks, Move, add_codecs, run_move
+from ptcollect.engine.functional.move_stage import Blocks, Move, find_pipeline, run_move
 from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group
@@ -64,7 +64,7 @@ def ppermute(
     tensor([0., 1., 2.])
     """
     move = Permute(_read_pairs(perm), read_axis("ppermute", axis))
-    return run_move(add_codecs(move, codec, backward_codec), tree, group, differentiable)
+    return run_move(find_pipeline(move, codec, backward_codec), tree, group, differentiable)
 
 
 @eager
@@ -115,7 +115,7 @@ def all_to_all(
     """
     tiled = bool(read_boolean("all_to_all(tiled=...)", tiled))
     move = AllToAll(operator.index(split_axis), operator.index(concat_axis), tiled, read_axis("all_to_all", axis))
-    return run_move(add_codecs(move, codec, backward_codec), tree, group, differentiable)
+    return run_move(find_pipeline(move, codec, backward_codec), tree, group, differentiable)
 
 
 def _read_pairs(perm: Any) -> tuple[tuple[int, int], ...]:
