@@ -78,5 +78,5 @@ class JointMembers(Members):
         return PrefixStore(f"ptcollect/joint/{self.store_name}", groups.get_store(dist.group.WORLD))
 
     @property
-    def is_whole_group(self) -> bool:
-        return False
+    def joint_name(self) -> str:
+        return self.store_name

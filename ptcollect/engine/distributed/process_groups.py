@@ -43,9 +43,9 @@ class Members:
         return len(self.global_ranks)
 
     @property
-    def is_whole_group(self) -> bool:
-        """Whether these are the ranks of `group`, in its order."""
-        return True
+    def joint_name(self) -> str | None:
+        """A name that the members share, if they are not the ranks of `group`; see `JointMembers`."""
+        return None
 
     @property
     def identity(self) -> tuple[str, tuple[int, ...]]:

@@ -280,11 +280,13 @@ def connect_device(
     device: torch.device,
     group: Any,
     subset: list[int] | None = None,
+    group_name: str | None = None,
 ) -> Any:
     """Create an unregistered NCCL or XCCL backend, with the backend class and the options of the user's `group`.
 
     `subset` lists the global ranks that take part; None means all ranks of `group`. The option ``split_from`` is not
-    copied, because splitting a communicator would need all ranks of the world.
+    copied, because splitting a communicator would need all ranks of the world. If the ranks pass different groups, they
+    need a common `group_name`, because nccl2 meets under that name.
     """
     kind = type(_get_backend(group, device.type))  # what "nccl" stands for depends on the release and the environment
     inherited = get_options(group, device.type)
@@ -300,7 +302,7 @@ def connect_device(
         options.global_ranks_in_group = subset
     if hasattr(inherited, "group_name"):
         suffix = "" if subset is None else f":{zlib.crc32(str(subset).encode()):08x}"
-        options.group_name = f"{inherited.group_name}:ptcollect{suffix}"
+        options.group_name = f"{group_name or inherited.group_name}:ptcollect{suffix}"
     options._timeout = timeout
     backend = _build_backend(kind, (store, rank, size, options), device)
     backend.eager_connect_single_device(device)  # while all ranks are here: the first batch may be between two of them

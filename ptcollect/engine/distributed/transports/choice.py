@@ -304,12 +304,14 @@ def connect_device(
     Each rank is numbered by its position in `ranks`. `has_device_transport` must be true for `device`.
     """
     rank, is_whole = ranks.index(members.rank), list(ranks) == list(range(members.size))
-    subset = None if is_whole and members.is_whole_group else [members.global_ranks[each] for each in ranks]
+    subset = None if is_whole and members.joint_name is None else [members.global_ranks[each] for each in ranks]
     # NCCL blocks the store's connection while it waits for rank 0, so enter it only once rank 0 is there.
     if rank == 0:
         store.set("ready", "1")
     groups.PatientStore(store, members.timeout, has_ended).wait(["ready"])
     name = members.backend(device)
     with select_device(device):
-        backend = groups.connect_device(name, store, rank, len(ranks), members.timeout, device, members.group, subset)
+        backend = groups.connect_device(
+            name, store, rank, len(ranks), members.timeout, device, members.group, subset, members.joint_name
+        )
     return StreamOrderedTransport(name, backend, device, members.timeout)
