@@ -117,9 +117,10 @@ def _connect_device(
     target: Any,
     group: dist.ProcessGroup,
     subset: Any = None,
+    group_name: str | None = None,
 ) -> RecordingNccl:
     """Create a mock NCCL communicator with `connect`, and replace its guessed global ranks with the actual ones."""
-    backend = connect(name, store, rank, size, timeout, target, group, subset)
+    backend = connect(name, store, rank, size, timeout, target, group, subset, group_name)
     backend._ranks = subset or dist.get_process_group_ranks(group)
     return backend
 

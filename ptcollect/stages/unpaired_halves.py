@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ptcollect.foundation.axis_names import list_dims
 from ptcollect.errors import PipelineError
 from ptcollect.stages.global_norm import ClipByGlobalNorm
 from ptcollect.stages.pipeline import Pipeline
@@ -42,7 +43,10 @@ def check_steps_on_shards(steps: Sequence[Pipeline]) -> None:
 
 def _check_norms(step: Pipeline, half: Pipeline) -> None:
     for stage in step.all_stages():
-        if isinstance(stage, ClipByGlobalNorm) and (stage.parts is None or stage.axis not in (None, half.axis)):
+        if not isinstance(stage, ClipByGlobalNorm):
+            continue
+        has_same_dims = stage.axis is None or set(list_dims(stage.axis)) == set(list_dims(half.axis))
+        if stage.parts is None or not has_same_dims:
             fix = ClipByGlobalNorm(stage.max_norm, half.axis, "*")
             raise PipelineError(
                 f"{stage!r} beside {half!r} would use the norm of only this rank's shard; write {fix!r}, or a "

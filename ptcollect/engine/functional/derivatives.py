@@ -291,7 +291,8 @@ def _repeat_call(repetition: _Repetition, inputs: Sequence[Tensor]) -> list[Tens
 def _may_round_differently(repetition: _Repetition) -> bool:
     """Return whether the traced results cannot show that the user's code has given the same values again.
 
-    A traced call weights 16-bit leaves with other last bits, and from those a codec makes another error.
+    A traced call can weight the leaves with other last bits, and from those a codec makes another error. The dtypes
+    play no part in the answer, which must be the same on ranks that have different leaves.
     """
     pipeline = repetition.pipeline
     is_checked = pipeline._traits.calls_user_code

@@ -193,6 +193,12 @@ def test_shard_takes_a_joint_axis_that_its_reducer_does_not_share():
         pc.chain(pc.shard("a"), pc.ring_reduce(axis=BOTH))
 
 
+def test_the_norm_of_shards_may_name_their_dims_in_any_order():
+    pipeline = pc.chain(pc.reduce_scatter(axis=BOTH), pc.clip_by_global_norm(1.0, axis=REVERSED, parts="*"))
+    shards = pc.simulate(pipeline, [torch.ones(4)] * 4, axes={"a": 2, "b": 2}).trees
+    torch.testing.assert_close(torch.stack(shards), torch.eye(4) / 2)
+
+
 def test_a_plan_predicts_a_flat_group():
     like, link = {"w": torch.empty(1 << 16, device="meta")}, pc.Link(1e9)
     joint = pc.plan(PIPELINES["sqrt8"](BOTH), like, world={"a": 4, "b": 8}, link=link)
