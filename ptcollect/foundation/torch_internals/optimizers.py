@@ -70,12 +70,14 @@ def _count_enabled_scalers() -> int:
     return sys.getrefcount(grad_scaler._refresh_per_optimizer_state) - 2
 
 
-def find_active_scalers() -> list[Any]:
-    """Search the heap for the GradScalers that have scaled a loss.
-
-    The list is empty between a scaler's ``unscale_`` and ``update``, when the gradients are not scaled.
-    """
+def find_used_scalers() -> list[Any]:
+    """Search the heap for the GradScalers that have scaled a loss."""
     found = list_instances(GradScaler, at_least=_count_enabled_scalers())
-    scalers = [each for each in found if getattr(each, "_scale", None) is not None]
+    return [each for each in found if getattr(each, "_scale", None) is not None]
+
+
+def find_active_scalers() -> list[Any]:
+    """Return `find_used_scalers`, or none between ``unscale_`` and ``update``, when the gradients are not scaled."""
+    scalers = find_used_scalers()
     stages = [state["stage"].name for each in scalers for state in getattr(each, "_per_optimizer_states", {}).values()]
     return scalers if set(stages) <= {"READY"} else []
