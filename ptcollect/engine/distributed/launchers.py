@@ -116,7 +116,14 @@ def find_size_variable(environment: Mapping[str, str]) -> str | None:
     """
     name = next((name for name in _SIZES if environment.get(name, "").isdecimal()), None)
     # The script of a Slurm job is one process, but has the job's number of tasks. srun also sets that of the step.
-    is_job_script = "SLURM_JOB_ID" in environment and environment.get("SLURM_PROCID", "0") == "0"
+    is_first_task = environment.get("SLURM_PROCID", "0") == "0"
+    is_job_script = "SLURM_JOB_ID" in environment and is_first_task
     if name is None or (name == "SLURM_NTASKS" and is_job_script):
+        return None
+    # `srun --pty` gives only its first task a terminal, so a shell there runs alone. If the other tasks do run the
+    # program, they still raise. srun's --mpi=pmi2 sets PMI_SIZE, but so does an mpirun that is started in that shell.
+    is_interactive = "SLURM_PTY_PORT" in environment and is_first_task
+    is_from_srun = name.startswith("SLURM_") or (name == "PMI_SIZE" and find_launcher(environment).name == "srun")
+    if is_interactive and is_from_srun:
         return None
     return name if int(environment[name]) > 1 else None

@@ -75,6 +75,7 @@ def test_calls_without_a_group_raise_if_the_launcher_reports_several_ranks(name,
 
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "4", "SLURM_PROCID": "0"}
+SHELL = JOB | {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PTY_PORT": "4000"}
 
 
 @pytest.mark.parametrize(
@@ -89,6 +90,12 @@ JOB = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "4", "SLURM_PROCID": "0"}
         pytest.param({"OMPI_COMM_WORLD_SIZE": "4", "WORLD_SIZE": "1"}, True, id="trials under mpirun"),
         pytest.param(JOB | {"SLURM_STEP_NUM_TASKS": "4"}, False, id="the first task of srun"),
         pytest.param(JOB | {"SLURM_PROCID": "2"}, False, id="another task"),
+        pytest.param(SHELL, True, id="the shell of srun --pty"),
+        pytest.param(SHELL | {"PMI_SIZE": "4"}, True, id="the shell of srun --pty --mpi=pmi2"),
+        pytest.param(SHELL | {"SLURM_PROCID": "2"}, False, id="a task of srun --pty without the terminal"),
+        pytest.param(SHELL | {"WORLD_SIZE": "2"}, False, id="torchrun in that shell"),
+        pytest.param(SHELL | {"OMPI_COMM_WORLD_SIZE": "2"}, False, id="Open MPI in that shell"),
+        pytest.param(SHELL | {"PMI_SIZE": "2", "MPI_LOCALNRANKS": "2"}, False, id="MPICH in that shell"),
     ],
 )
 def test_attach_and_calls_agree_on_whether_a_process_is_alone(variables, is_alone, monkeypatch):
