@@ -97,6 +97,8 @@ def compare_on_gpus(
         job = _Job(step, param_dtype, group, wrapper == "hsdp", memory_bandwidth, speeds)
         rows = [job.predict_stock()] if with_stock else []
         rows += itertools.starmap(job.predict_line, pipelines)
+    if codec_speed is not None:  # what it lacks has been estimated from the memory bandwidth
+        rows = [replace(row, unmeasured=speeds.unlisted) for row in rows]
     return sorted((row if warn else replace(row, warnings=()) for row in rows), key=lambda row: row.seconds)
 
 
@@ -161,7 +163,7 @@ class _Job:
                 tree,
                 world=group.size,
                 link=group.link,
-                codec_speed=self.speeds.table,
+                codec_speed=self.speeds.table or None,
                 ranks_per_node=group.ranks_per_node,
                 backend="nccl",
             )

@@ -128,7 +128,8 @@ class PlanJob:
     def _estimate_cpu_seconds(self, row: Candidate) -> float:
         """Return the CPU time of one synchronization per parameter, unless `row` includes a measured one."""
         compresses = any(stage.loses for stage in row.pipeline.all_stages())
-        if compresses and self.codec_speed is not None:
+        is_included = self.codec_speed is not None and None not in row.unmeasured.values()
+        if compresses and is_included:
             return 0.0
         if self.spans_nodes:
             return _TCP_CODEC_SECONDS if compresses else _TCP_SECONDS

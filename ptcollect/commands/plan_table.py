@@ -76,6 +76,12 @@ def list_footnotes(job: PlanJob, choices: Sequence[Choice], stock: Choice | None
     for choice in choices:
         if choice.row.pipeline.period > 1:
             yield f"* {choice.name} synchronizes every {choice.row.pipeline.period} steps."
+    unmeasured: dict[str, str | None] = {}
+    for choice in choices:
+        unmeasured |= choice.row.unmeasured
+    for name, stand_in in sorted(unmeasured.items()):
+        remedy = "whose time is estimated" if stand_in is None else f"which gets the speed of {stand_in}"
+        yield f"--codec-speed lacks {name}, {remedy}."
 
 
 def _is_too_large(job: PlanJob, choice: Choice, stock: Choice | None) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -117,6 +118,43 @@ def test_the_plan_command_does_not_warn_about_codecs_that_were_not_measured(file
     result = invoke(plan, *JOB, "--pipelines", "bf16", "--codec-speed", file)
     assert result.exit_code == 0
     assert "no entry" not in result.output
+
+
+def predict_with_speeds(file, speeds, *options):
+    """Return the milliseconds of each pipeline with the file of `speeds`, and the output."""
+    file.write_text(json.dumps(speeds))
+    options += () if speeds is None else ("--codec-speed", file)
+    result = invoke(plan, "--params", "10M", "--world", "2", *options, columns=200)
+    assert result.exit_code == 0, result.output
+    return dict(re.findall(r"^(\w+) +([\d.]+) ms", result.output, re.MULTILINE)), result.output
+
+
+@pytest.mark.parametrize(
+    ("speeds", "stand_in"),
+    [({"sqrt8": [1e8, 2e8], "topk": 1e6}, "sqrt8"), ({"int8": 1e9, "sqrt4": [1e8, 2e8], "copy": 1e12}, "sqrt4")],
+)
+def test_the_plan_command_gives_an_unmeasured_codec_the_speed_of_a_measured_one(file, speeds, stand_in):
+    expected, complete_output = predict_with_speeds(file, speeds | {"sqrt5": [1e8, 2e8]}, "--pipelines", "sqrt5")
+    times, output = predict_with_speeds(file, speeds, "--pipelines", "sqrt5")
+    assert times["sqrt5"] == expected["sqrt5"]
+    assert f"--codec-speed lacks sqrt5, which gets the speed of {stand_in}." in output
+    assert "lacks" not in complete_output
+
+
+@pytest.mark.parametrize(
+    ("name", "speeds", "missing"), [("low_rank", {"sqrt8": 1e8}, "multiply"), ("sqrt5", {}, "sqrt5")]
+)
+def test_the_plan_command_estimates_other_unmeasured_work_as_without_a_file(file, name, speeds, missing):
+    expected, _ = predict_with_speeds(file, None, "--pipelines", name)
+    times, output = predict_with_speeds(file, speeds, "--pipelines", name)
+    assert times[name] == expected[name]
+    assert f"--codec-speed lacks {missing}, whose time is estimated." in output
+
+
+def test_the_plan_command_names_an_unmeasured_codec_on_gpus(file):
+    _, output = predict_with_speeds(file, {"sqrt8": 1e10}, "--pipelines", "sqrt8,sqrt5", "--backend", "nccl")
+    assert "--codec-speed lacks sqrt5, whose time is estimated." in output
+    assert "lacks sqrt8" not in output
 
 
 KEYS = st.sampled_from([*NODES, "bandwidth", "latency", "codecs", "codec", "int8"])

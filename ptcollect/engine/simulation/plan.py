@@ -191,7 +191,7 @@ def plan(
                 f"plan: {pipeline.as_typed} reads tensor values, but plan() runs on meta tensors, which have only "
                 f"shapes: {str(error).splitlines()[0]}; use simulate(..., link=link) with real tensors instead"
             ) from error
-    if speeds is not codec_speed:  # the commands pass `Speeds`; they take no custom codecs
+    if speeds is not codec_speed:  # the commands pass `Speeds`, and name what it lacks in their table
         speeds.warn_of_unlisted_codecs("plan")
     peak = functools.partial(estimate_peak, pipeline, tree, states, cluster)
     total = functools.reduce(_add_plans, map(_wait_for_host, plans))

@@ -29,10 +29,12 @@ class Speeds:
     A codec is looked up by its code (``"int8(block=64)"``), then by its name (``"int8"``), and uncompressed data by its
     dtype (``"float32"``). ``"copy"`` is every pass that writes new memory, as packing does. ``"multiply"`` counts the
     multiplications of `low_rank` and `tiles`, and ``"orthonormal"`` the elements of `low_rank`'s bases. Unlisted
-    operations take no time.
+    operations take no time. With `fills_gaps`, an unlisted codec gets the speed of sqrt8, or else of the slowest one.
     """
 
-    def __init__(self, speed: CodecSpeed | str | Path | None, pipeline: Pipeline | None = None) -> None:
+    def __init__(
+        self, speed: CodecSpeed | str | Path | None, pipeline: Pipeline | None = None, *, fills_gaps: bool = False
+    ) -> None:
         stages = () if pipeline is None else pipeline.all_stages()
         reprs = {repr(stage.codec) for stage in stages if isinstance(stage, Compress)}
         names = {*_list_custom_names(Codec), *reprs, *(text.partition("(")[0] for text in reprs)}
@@ -41,7 +43,9 @@ class Speeds:
             self.table = read_json(speed, functools.partial(_from_json, custom=custom))
         else:
             self.table = _validate_speeds(speed or {}, custom)
-        self._unlisted: set[str] = set()
+        self._stand_in = _choose_stand_in(self.table) if fills_gaps else None
+        self.unlisted: dict[str, str | None] = {}
+        """The unlisted codecs, and ``"multiply"``, that `seconds` was asked about -> the codec that has stood in."""
         self._rate = functools.cache(self._seconds_per_number)
 
     def seconds(self, what: str, numbers: int) -> float:
@@ -50,8 +54,8 @@ class Speeds:
 
     def warn_of_unlisted_codecs(self, caller: str) -> None:
         """Warn if speeds were given, and `seconds` has been asked about a codec that has none."""
-        if self.table and self._unlisted:
-            names = sorted(self._unlisted)
+        names = sorted(self.unlisted.keys() - {"multiply"})
+        if self.table and names:
             warn_caller(
                 f"{caller}: codec_speed has no entry for {', '.join(names)}, so its encoding and decoding take no "
                 f'time in this prediction; add its elements per second, as in codec_speed={{"{names[0]}": 2e8}}. '
@@ -66,8 +70,21 @@ class Speeds:
                 return 1 / self.table[name][kind == "decode"]
         is_cast = _is_dtype(plain) or plain in (GatheringCast.name, Saturating.name)  # the engine's, not the user's
         if codec and not is_cast:
-            self._unlisted.add(plain)
+            self.unlisted[plain] = self._stand_in
+            if self._stand_in is not None:
+                return 1 / self.table[self._stand_in][kind == "decode"]
+        if kind == "multiply":
+            self.unlisted[kind] = None
         return 0.0
+
+
+def _choose_stand_in(table: Mapping[str, tuple[float, float]]) -> str | None:
+    """Return the key of sqrt8 in `table`, or else that of its slowest codec, or None if it has no codec."""
+    codecs = [name for name in table if name.partition("(")[0] in Codec.known]
+    for name in codecs:
+        if name.partition("(")[0] == "sqrt8":
+            return name
+    return max(codecs, key=lambda name: 1 / table[name][0] + 1 / table[name][1], default=None)
 
 
 def _list_custom_names(base: type[Codec]) -> Iterator[str]:
