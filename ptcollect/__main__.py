@@ -23,7 +23,7 @@ def main() -> None:
     import typer
 
     app = typer.Typer(
-        help="Gradient synchronization for PyTorch: try it on a job, check a launch, measure it, and compare pipelines.",
+        help="Gradient synchronization for PyTorch: try a job, check a launch, measure it, and compare pipelines.",
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,

@@ -2,8 +2,8 @@
 
 The ranks must choose the same reduction for each backward pass, and never communicate about it. So the choice depends
 only on the sequence of passes that reach DDP's communication hooks on one process group. DDP itself needs that sequence
-to be equal on all ranks, and repeats it on a rank that has run out of inputs. Optimizer steps, forward passes and clocks
-can all differ between ranks, and play no part.
+to be equal on all ranks, and repeats it on a rank that has run out of inputs. Optimizer steps, forward passes and
+clocks can all differ between ranks, and play no part.
 
 A step lasts from the first bucket of one synchronized pass to that of the same module's next one. It thus holds all of
 its own communication, one optimizer step and all micro-batches.

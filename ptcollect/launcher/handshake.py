@@ -32,7 +32,7 @@ def post_settings(settings: str) -> None:
 def check_settings(settings: str, group: Any, *, have_all_posted: bool) -> None:
     """Raise a PipelineError unless all ranks of `group` have posted `settings`.
 
-    `have_all_posted` says whether a collective has followed `post_settings`. If not, this waits for the store's timeout.
+    `have_all_posted` says whether a collective has followed `post_settings`. If not, this waits for the ranks.
     """
     if not dist.is_initialized() or is_dry_run(dist.group.WORLD):
         return

@@ -15,7 +15,7 @@ from torch.futures import Future
 from ptcollect.adapters.attach import attach
 from ptcollect.adapters.ddp.hook import DDPHook
 from ptcollect.adapters.model.ranks import ranks_of
-from ptcollect.engine.call.loss_scale import _needs_scale
+from ptcollect.engine.call.loss_scale import _needs_scale, _takes_scaled
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_little_range
 from ptcollect.foundation.leaves.events import is_capturing
@@ -152,8 +152,10 @@ def _pass_scaler(hook: DDPHook) -> None:
     scalers = find_used_scalers()
     if len(scalers) == 1:
         hook._options["loss_scale"] = scalers[0]
+    elif scalers and _takes_scaled(hook.pipeline):  # any scale lets the values overflow, and none changes their mean
+        hook._options["loss_scale"] = lambda: max(scaler.get_scale() for scaler in scalers)
     elif scalers:
         raise PipelineError(
             f"python -m ptcollect run: {hook.pipeline.as_typed} needs this model's loss scale, but the job has "
-            f"{len(scalers)} GradScalers; call attach with loss_scale=, or use sqrt8 on float32 parameters"
+            f"{len(scalers)} GradScalers; call attach with loss_scale=, or use sqrt8"
         )
