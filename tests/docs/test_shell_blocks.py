@@ -25,6 +25,7 @@ COMMANDS = sorted(
 )
 RUN_ELSEWHERE = {
     "torchrun --standalone --nproc-per-node 2 train.py",  # in test_quickstart.py
+    "python -m ptcollect run sqrt8 -- torchrun --standalone --nproc-per-node 2 train.py",  # in launcher/
     "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",

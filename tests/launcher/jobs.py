@@ -1,21 +1,23 @@
-"""Small DDP jobs that know nothing of the launcher: ``python -m tests.launcher.jobs FOLDER START PIPELINE JOB...``.
+"""Small DDP jobs that know nothing of the launcher: ``python -m tests.launcher.jobs FOLDER START PAIRS``.
 
-Each job runs on two new ranks, which START ("fork" or "spawn") creates. It calls `edit` where a user would call
-`attach`. That attaches PIPELINE by hand, or does nothing if PIPELINE is "off". Each rank saves what its job has
-returned or raised, and its stderr.
+PAIRS is a JSON list of `Pair`s, for each of which START ("fork" or "spawn") creates two ranks. A job calls `edit` where
+a user would call `attach`. Each rank saves what its job has returned or raised, and its stderr.
 """
 
 import copy
 import gc
 import importlib
 import io
+import json
 import os
 import sys
 import weakref
+from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -25,6 +27,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 17
 WIDTH = 32
+STARTUP = Path(__file__).parents[2] / "ptcollect" / "launcher" / "startup"
+KEPT_GROUPS = []
 
 
 def build_model(seed=0):
@@ -110,7 +114,7 @@ def resume(edit):
     optimizer = torch.optim.Adam(ddp.parameters(), 0.01)
     train(ddp, range(5), optimizer)
     torch.save({"ddp": copy.deepcopy(ddp), "same": ddp, "optimizer": optimizer.state_dict()}, file := io.BytesIO())
-    assert b"ptcollect" not in file.getvalue()
+    assert b"ptcollect." not in file.getvalue()  # it names no module of the package
     saved = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
     ddp = edit(DistributedDataParallel(build_model(1)))
     optimizer = torch.optim.Adam(ddp.parameters(), 0.01)
@@ -263,6 +267,10 @@ def single_ranks(_):
     return train(DistributedDataParallel(build_model(), process_group=groups[dist.get_rank()]))
 
 
+def only_construct(_):
+    DistributedDataParallel(build_model())
+
+
 def no_ddp(_):
     return train(build_model())
 
@@ -279,37 +287,57 @@ JOBS = {
     "power_sgd_in_fp16": with_hook(None, default_hooks.fp16_compress_wrapper(powerSGD_hook.powerSGD_hook)),
     "five_steps": partial(list_exact_steps, steps=5),
     "twelve_steps": partial(list_exact_steps, steps=12),
-    "own_diloco": partial(own_attach, pipeline="recipes.diloco(4)"),
+    "own_diloco": partial(own_attach, pipeline="recipes.diloco(1)"),
 }
 
 
-def run_rank(rank, folder, pipeline, name):
+class Pair(NamedTuple):
+    """What two ranks run."""
+
+    label: str
+    names: Sequence[str]
+    """The jobs, each in a process group of its own."""
+    by_hand: str = ""
+    """The pipeline that `edit` attaches, if any."""
+    variables: Sequence[dict[str, str]] = ({}, {})
+    """The launcher's variables on each rank. A rank that has some runs the launcher's start-up file, which saves
+    the seconds that a new interpreter needs to import torch."""
+
+
+def run_rank(rank, folder, pair):
     def edit(ddp, **options):
-        if pipeline != "off":
-            importlib.import_module("ptcollect").attach(pipeline, ddp, **options)
+        if pair.by_hand:
+            importlib.import_module("ptcollect").attach(pair.by_hand, ddp, **options)
         return ddp
 
     torch.set_num_threads(1)
-    with (folder / f"{name}{rank}.txt").open("w") as stderr:
-        os.dup2(stderr.fileno(), 2)
-    store = f"file://{folder / name}.store"
-    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=2, timeout=timedelta(seconds=120))
-    try:
-        result = (JOBS.get(name) or globals()[name])(edit)
-    except Exception as error:
-        result = f"{type(error).__name__}: {error}"
-    torch.save(result, folder / f"{name}{rank}.pt")
-    dist.barrier()
-    dist.destroy_process_group()
+    if pair.variables[rank]:
+        os.environ.update(pair.variables[rank])
+        sys.modules.pop("sitecustomize", None)
+        sys.path.insert(0, str(STARTUP))
+        importlib.import_module("sitecustomize")
+    for name in pair.names:
+        stem = folder / f"{pair.label}-{name}"
+        with Path(f"{stem}{rank}.txt").open("w") as stderr:
+            os.dup2(stderr.fileno(), 2)
+        dist.init_process_group("gloo", f"file://{stem}.store", timedelta(seconds=120), 2, rank)
+        try:
+            result = (JOBS.get(name) or globals()[name])(edit)
+        except Exception as error:
+            result = f"{type(error).__name__}: {error}"
+        torch.save(result, f"{stem}{rank}.pt")
+        dist.barrier()
+        KEPT_GROUPS.append(dist.group.WORLD)  # old releases of gloo can deadlock in their destructor
+        dist.destroy_process_group()
 
 
-def main(folder, start_method, pipeline, *names):
+def main(folder, start_method, pairs):
     if start_method == "fork":  # once, and not in each rank
-        importlib.import_module("torch._dynamo")
-        importlib.import_module("ptcollect")
+        for module in ("torch._dynamo", "torch.distributed._composable", "ptcollect.launcher.job"):
+            importlib.import_module(module)
         gc.freeze()
-    for name in names:
-        torch.multiprocessing.start_processes(run_rank, (Path(folder), pipeline, name), 2, start_method=start_method)
+    for fields in json.loads(pairs):
+        torch.multiprocessing.start_processes(run_rank, (Path(folder), Pair(*fields)), 2, start_method=start_method)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,14 @@
 """Starts commands under the launcher, and reads what `tests.launcher.jobs` has saved."""
 
+import json
 import sys
+from collections import defaultdict
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
+from ptcollect.launcher.startup.sitecustomize import COMPARE_VARIABLE, PIPELINE_VARIABLE
 from tests.support import scripts
 from tests.support.platforms import LOOPBACK
 
@@ -35,16 +39,22 @@ class Outcome(NamedTuple):
         return list_lines(self.outputs[0])
 
 
-def run_jobs(folder, names, *, launcher=(), by_hand="off", start="fork"):
-    """Run the jobs `names`, with `launcher` as the options of the command if any, and return their outcomes."""
-    prefix = under_launcher(*launcher) if launcher else ()
-    output = scripts.run(*prefix, "-m", "tests.launcher.jobs", folder, start, by_hand, *names, **ENVIRONMENT)
+def launch_with(pipeline, *, compares):
+    """Return the variables that the command sets."""
+    return {PIPELINE_VARIABLE: pipeline, COMPARE_VARIABLE: str(int(compares))}
+
+
+def run_jobs(folder, pairs, *, prefix=(), start="fork"):
+    """Run the jobs of all `pairs`, and return their outcomes by the pair's label and the job's name."""
+    output = scripts.run(*prefix, "-m", "tests.launcher.jobs", folder, start, json.dumps(pairs), **ENVIRONMENT)
     assert not list_lines(output)
-    outcomes = {}
-    for name in names:
-        results = [torch.load(folder / f"{name}{rank}.pt") for rank in range(2)]
-        outcomes[name] = Outcome(results, [(folder / f"{name}{rank}.txt").read_text() for rank in range(2)])
-    return outcomes
+    outcomes = defaultdict(dict)
+    for pair in pairs:
+        for name in pair.names:
+            stems = [f"{folder / pair.label}-{name}{rank}" for rank in range(2)]
+            results = [torch.load(f"{stem}.pt") for stem in stems]
+            outcomes[pair.label][name] = Outcome(results, [Path(f"{stem}.txt").read_text() for stem in stems])
+    return dict(outcomes)
 
 
 def assert_same_weights(outcome, expected):

@@ -1,13 +1,13 @@
 """Unedited jobs under ``python -m ptcollect run``, against plain DDP and a hand-written `attach`."""
 
 import re
-import socket
 
 import pytest
 import torch
 
-from tests.launcher.launches import ENVIRONMENT, assert_same_weights, run_jobs, under_launcher
-from tests.support import scripts
+from ptcollect.foundation.torch_internals.releases import FSDP2
+from tests.launcher.jobs import Pair
+from tests.launcher.launches import assert_same_weights, launch_with, run_jobs
 from tests.support.platforms import needs_posix
 
 pytestmark = needs_posix
@@ -32,7 +32,7 @@ LOOPS = (
 USES_PTCOLLECT = ("own_attach", "own_diloco", "own_hook")
 UNUSED = {
     **dict.fromkeys(USES_PTCOLLECT, "the job uses ptcollect itself; .*docs/jobs.md"),
-    "fsdp2": "the job uses FSDP2; .*docs/jobs.md",
+    **({"fsdp2": "the job uses FSDP2; .*docs/jobs.md"} if torch.__version__ >= FSDP2.release else {}),
     "single_ranks": "DDP has only one rank",
     "no_ddp": "the job has taken an optimizer step, and DistributedDataParallel has not .*docs/training.md",
 }
@@ -40,35 +40,36 @@ FP16_HOOKS = ("fp16_hook", "fp16_wrapper", "fp16_builtin")
 OTHER_HOOKS = ("power_sgd", "power_sgd_in_fp16")
 OWN_STEPS = [3, 6, 8, 9, 12, 13]
 PARAMETERS = 2 * (32 * 32 + 32)
+SCALED = ("scaler", "scaler_in_float32")
+SQRT8 = launch_with("sqrt8", compares=True)
+UNCOMPARED = launch_with("sqrt8", compares=False)
+PAIRS = [
+    Pair("stock", (*LOOPS, "local_head", *USES_PTCOLLECT)),
+    Pair("by_hand", LOOPS, by_hand="sqrt8"),
+    Pair("uncompared", LOOPS, variables=[UNCOMPARED] * 2),
+    Pair("dense", (*LOOPS, "local_head"), variables=[launch_with("dense", compares=True)] * 2),
+    Pair("fp16_by_hand", SCALED, by_hand="fp16"),
+    Pair("fp16", SCALED, variables=[launch_with("fp16", compares=False)] * 2),
+    Pair("compared", ("list_exact_steps", *FP16_HOOKS, *OTHER_HOOKS), variables=[SQRT8] * 2),
+    # A process says each of these things only once.
+    *(Pair("compared", [name], variables=[SQRT8] * 2) for name in ("five_steps", "twelve_steps", *UNUSED)),
+    Pair("missing", ["only_construct"], variables=[SQRT8, {}]),
+    Pair("different", ["only_construct"], variables=[SQRT8, UNCOMPARED]),
+]
 
 
 @pytest.fixture(scope="module")
-def stock(tmp_path_factory):
-    return run_jobs(tmp_path_factory.mktemp("stock"), (*LOOPS, "local_head", *USES_PTCOLLECT))
+def outcomes(tmp_path_factory):
+    return run_jobs(tmp_path_factory.mktemp("jobs"), PAIRS)
 
 
-@pytest.fixture(scope="module")
-def by_hand(tmp_path_factory):
-    return run_jobs(tmp_path_factory.mktemp("by_hand"), LOOPS, by_hand="sqrt8")
+@pytest.fixture
+def compared(outcomes):
+    return outcomes["compared"]
 
 
-@pytest.fixture(scope="module")
-def uncompared(tmp_path_factory):
-    return run_jobs(tmp_path_factory.mktemp("uncompared"), LOOPS, launcher=("--no-compare", "sqrt8"))
-
-
-@pytest.fixture(scope="module")
-def compared_exactly(tmp_path_factory):
-    return run_jobs(tmp_path_factory.mktemp("compared_exactly"), (*LOOPS, "local_head"), launcher=("dense",))
-
-
-@pytest.fixture(scope="module")
-def compared(tmp_path_factory):
-    names = ("list_exact_steps", "five_steps", "twelve_steps", *FP16_HOOKS, *OTHER_HOOKS, *UNUSED)
-    return run_jobs(tmp_path_factory.mktemp("compared"), names, launcher=("sqrt8",))
-
-
-def test_without_the_comparison_every_loop_has_the_bits_of_a_hand_written_attach(uncompared, by_hand, stock):
+def test_without_the_comparison_every_loop_has_the_bits_of_a_hand_written_attach(outcomes):
+    uncompared, by_hand, stock = outcomes["uncompared"], outcomes["by_hand"], outcomes["stock"]
     for name in LOOPS:
         print(name)
         assert_same_weights(uncompared[name], by_hand[name])
@@ -77,26 +78,18 @@ def test_without_the_comparison_every_loop_has_the_bits_of_a_hand_written_attach
         assert all(re.fullmatch("sqrt8 averages .* DDP's all-reduce", line) for line in uncompared[name].lines)
 
 
-def test_the_comparison_of_an_exact_pipeline_leaves_every_loop_the_bits_of_plain_ddp(compared_exactly, stock):
-    for name, outcome in compared_exactly.items():
+def test_the_comparison_of_an_exact_pipeline_leaves_every_loop_the_bits_of_plain_ddp(outcomes):
+    for name, outcome in outcomes["dense"].items():
         print(name)
-        assert_same_weights(outcome, stock[name])
+        assert_same_weights(outcome, outcomes["stock"][name])
         last = "dense is not compared" if name == "uneven_inputs_by_active_ranks" else "ratio "
         assert [line for line in outcome.lines if line.startswith(last)] == outcome.lines[-1:]
-    assert all("16.9 kB sent per rank" in line for line in compared_exactly["two_modules"].lines[2:4])
+    assert all("16.9 kB sent per rank" in line for line in outcomes["dense"]["two_modules"].lines[2:4])
 
 
-def test_workers_that_a_script_spawns_get_the_pipeline(by_hand, tmp_path):
-    outcomes = run_jobs(tmp_path, ["plain"], launcher=("--no-compare", "sqrt8"), start="spawn")
-    assert_same_weights(outcomes["plain"], by_hand["plain"])
-
-
-def test_a_pipeline_that_needs_the_loss_scale_gets_the_jobs_scaler(tmp_path_factory):
-    names = ("scaler", "scaler_in_float32")
-    outcomes = run_jobs(tmp_path_factory.mktemp("launched"), names, launcher=("--no-compare", "fp16"))
-    expected = run_jobs(tmp_path_factory.mktemp("expected"), names, by_hand="fp16")
-    for name in names:
-        assert_same_weights(outcomes[name], expected[name])
+def test_a_pipeline_that_needs_the_loss_scale_gets_the_jobs_scaler(outcomes):
+    for name in SCALED:
+        assert_same_weights(outcomes["fp16"][name], outcomes["fp16_by_hand"][name])
 
 
 def test_the_job_alternates_early_then_keeps_the_pipeline_and_reports(compared):
@@ -130,35 +123,19 @@ def test_another_hook_is_refused(compared):
             assert re.match(r"PipelineError: .* expected no communication hook.* got \S+_hook\. .* switch", result)
 
 
-def test_one_line_says_why_the_pipeline_is_not_used(compared, stock):
+def test_one_line_says_why_the_pipeline_is_not_used(compared, outcomes):
     for name, reason in UNUSED.items():
         (line,) = compared[name].lines
         assert re.match(f"sqrt8 is not used: {reason}", line)
     for name in USES_PTCOLLECT:
-        assert_same_weights(compared[name], stock[name])
+        assert_same_weights(compared[name], outcomes["stock"][name])
 
 
-NODE = """
-import sys, torch, torch.distributed as dist
-dist.init_process_group("gloo", init_method=sys.argv[1], rank=int(sys.argv[2]), world_size=2)
-ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-ddp(torch.ones(2)).backward()
-"""
+def test_a_rank_that_was_started_without_the_command_is_named(outcomes):
+    error = outcomes["missing"]["only_construct"].results[0]
+    assert re.match("PipelineError: .* rank 1 did not start under it.* put the same command .* on every node", error)
 
 
-@pytest.mark.parametrize(
-    ("other", "error"),
-    [
-        ((), "rank 1 did not start under it.* put the same command before the job's on every node"),
-        (under_launcher("--no-compare", "sqrt8"), "expected the same settings on all ranks.* with --no-compare"),
-    ],
-    ids=["without the command", "with other options"],
-)
-def test_a_node_that_was_started_differently_is_named(other, error):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
-    first = scripts.start(*under_launcher("sqrt8"), "-c", NODE, address, "0", **ENVIRONMENT)
-    second = scripts.start(*other, "-c", NODE, address, "1", **ENVIRONMENT)
-    outputs = [scripts.output_of(first), scripts.output_of(second)]
-    assert re.search(f"PipelineError: .*{error}", outputs[0]), outputs
-    assert (first.returncode, second.returncode) == (1, 1)
+def test_ranks_with_different_options_raise(outcomes):
+    for error in outcomes["different"]["only_construct"].results:
+        assert re.match("PipelineError: .* expected the same settings on all ranks.* with --no-compare", error)

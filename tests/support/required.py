@@ -63,6 +63,9 @@ NEVER_THINNED = (
     "foundation/state/test_slices.py::test_resuming_is_bitwise_exact",
     "foundation/state/test_slices.py::test_sliced_diloco_state_loads_from_every_checkpoint_format",
     FRAMEWORK_FORMATS,
+    # The jobs under `python -m ptcollect run`, which share one launch.
+    "launcher/test_jobs.py",
+    "launcher/test_command.py::test_the_job_gets_its_arguments_streams_and_signals_and_returns_its_exit_code",
     # Each warning's closest right program.
     "laws/test_right_programs.py",
     # The types that users see.
