@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import shutil
 import signal
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ptcollect.errors import PipelineError
+from ptcollect.launcher import reporter
 from ptcollect.launcher.startup import sitecustomize
 from ptcollect.parsing import ALL_SHORT_NAMES, parse_pipeline
 from ptcollect.stages.inputs import runs_on_weights
@@ -22,9 +24,6 @@ from ptcollect.stages.unpaired_halves import refuse_unpaired_half
 _PROGRAM = "python -m ptcollect run"
 _EXAMPLE = f"{_PROGRAM} sqrt8 -- torchrun --nproc-per-node 2 train.py"
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # a shell's exit codes
-
-# The subshell outlives the shell, so it is no child of the job. Its `read` returns when the pipe has no writer left.
-_REPORTER = 'exec 3<&0; (read -r _ <&3; [ -s "$1" ] || printf "%s\\n" "$2" >&2; rm -f "$1") &'
 
 
 def run() -> None:
@@ -148,12 +147,13 @@ def _exit(code: int, message: str) -> NoReturn:
 def _replace_process(command: list[str], environment: dict[str, str], record: str) -> NoReturn:
     """Become `command`. A parent that forwarded signals would double those that a whole process group receives.
 
-    If the command is a Python program, it reports an unused pipeline itself, before it exits. For any other, a shell
-    does so when the command has ended. That shell also deletes the record.
+    If the command is a Python program, it reports an unused pipeline itself, before it exits. `reporter` does so for
+    any other.
     """
     reader, writer = os.pipe()
+    line = f"ptcollect: {sitecustomize.NEVER_USED}"
     subprocess.run(
-        ["/bin/sh", "-c", _REPORTER, "ptcollect", record, f"ptcollect: {sitecustomize.NEVER_USED}"],
+        [sys.executable, "-I", "-S", reporter.__file__, record, str(os.getpid()), line],
         stdin=reader,
         stdout=subprocess.DEVNULL,
         start_new_session=True,  # beyond the reach of Ctrl-C
@@ -162,7 +162,26 @@ def _replace_process(command: list[str], environment: dict[str, str], record: st
     os.set_inheritable(writer, True)
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the command would inherit that
         signal.signal(number, signal.SIG_DFL)
+    _restore_affinity()
     os.execvpe(command[0], command, environment)
+
+
+def _restore_affinity() -> None:
+    """Let the command use all of OpenMP's places.
+
+    Under ``OMP_PROC_BIND`` or ``OMP_PLACES``, importing torch has bound this thread to the first place. The command
+    would inherit that, and run on one core.
+    """
+    openmp = ctypes.CDLL(None)  # torch loads the runtime with global symbols
+    if not (hasattr(os, "sched_setaffinity") and hasattr(openmp, "omp_get_num_places")):
+        return
+    cores: set[int] = set()
+    for place in range(openmp.omp_get_num_places()):  # there are none unless threads are bound
+        ids = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
+        openmp.omp_get_place_proc_ids(place, ids)
+        cores.update(ids)
+    if cores:
+        os.sched_setaffinity(0, cores)
 
 
 def _run_as_child(command: list[str], environment: dict[str, str], record: str) -> NoReturn:

@@ -300,8 +300,15 @@ class Pair(NamedTuple):
     by_hand: str = ""
     """The pipeline that `edit` attaches, if any."""
     variables: Sequence[dict[str, str]] = ({}, {})
-    """The launcher's variables on each rank. A rank that has some runs the launcher's start-up file, which saves
-    the seconds that a new interpreter needs to import torch."""
+    """The launcher's variables on each rank, for `start_launcher`. A new interpreter needs seconds for torch."""
+
+
+def start_launcher(variables):
+    """Do in this process what an interpreter does that starts with the launcher's `variables`."""
+    os.environ.update(variables)
+    sys.modules.pop("sitecustomize", None)
+    sys.path.insert(0, str(STARTUP))
+    importlib.import_module("sitecustomize")
 
 
 def run_rank(rank, folder, pair):
@@ -312,10 +319,7 @@ def run_rank(rank, folder, pair):
 
     torch.set_num_threads(1)
     if pair.variables[rank]:
-        os.environ.update(pair.variables[rank])
-        sys.modules.pop("sitecustomize", None)
-        sys.path.insert(0, str(STARTUP))
-        importlib.import_module("sitecustomize")
+        start_launcher(pair.variables[rank])
     for name in pair.names:
         stem = folder / f"{pair.label}-{name}"
         with Path(f"{stem}{rank}.txt").open("w") as stderr:

@@ -14,7 +14,7 @@ from ptcollect.__main__ import main
 from ptcollect.launcher.startup import sitecustomize
 from tests.launcher.launches import launch_with, list_lines
 from tests.support.pages import DOCS, ROOT
-from tests.support.platforms import needs_posix
+from tests.support.platforms import needs_linux, needs_posix
 from tests.support.scripts import HANG_SECONDS
 
 pytestmark = needs_posix
@@ -121,6 +121,19 @@ def test_a_command_that_reaches_no_python_says_so_and_may_die_of_a_signal():
     process = start_command("sh", "-c", '"$0" -I -c pass; kill -PIPE $$', sys.executable)
     _, errors = process.communicate(timeout=HANG_SECONDS)
     assert process.returncode == -signal.SIGPIPE
+    assert list_lines(errors) == [sitecustomize.NEVER_USED]
+
+
+@needs_linux("the affinity of a process")
+def test_the_job_keeps_its_cores_and_its_daemon_keeps_no_stream_open():
+    script = 'sleep 3600 <&- >&- 2>&- & "$0" -I -c "import os; print(sorted(os.sched_getaffinity(0)))"'
+    with start_command("sh", "-c", script, sys.executable, OMP_PROC_BIND="true") as process:
+        try:
+            process.wait(HANG_SECONDS)
+            output, errors = process.communicate(timeout=HANG_SECONDS)
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+    assert output == f"{sorted(os.sched_getaffinity(0))}\n"
     assert list_lines(errors) == [sitecustomize.NEVER_USED]
 
 

@@ -18,7 +18,7 @@ STAGES = tuple(f"ptcollect/{name}/" for name in ("codecs", "kernels", "recipes",
 ENGINE = tuple(f"ptcollect/{name}" for name in ("engine/dispatch", "engine/distributed/", "engine/call/"))
 SHARED_BY_STAGES = "ptcollect/stages/"
 """The code through which every stage reaches the engine. It gets the tests of both."""
-COMMANDS = ("ptcollect/commands/", "ptcollect/__main__.py")
+COMMANDS = ("ptcollect/commands/", "ptcollect/launcher/", "ptcollect/__main__.py")
 """`import ptcollect` does not load these, so only the pages that show a command depend on them."""
 OWN_TARGETS = {
     "tests/compilers": "test-compilers",

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
 from safetensors.torch import load_file
 from torch.nn.utils import parameters_to_vector
@@ -33,7 +34,8 @@ def run_command(command, environment):
         port = str(probe.getsockname()[1])
     launch = {"FORCE_TORCHRUN": "1", "NPROC_PER_NODE": "2", "MASTER_PORT": port, "PET_MASTER_PORT": port}
     program, *arguments = shlex.split(command)
-    process = start(PROGRAMS / program, *arguments, **environment, **launch)
+    script = [] if program == "python" else [PROGRAMS / program]
+    process = start(*script, *arguments, **environment, **launch)
     output = output_of(process)
     assert process.returncode == 0, output
 
@@ -49,7 +51,8 @@ def test_the_documented_command_compresses_and_trains_like_the_tool(example, tmp
     environment = write_task(tmp_path)
     environment |= {"PYTHONPATH": python_path, "PYTHONWARNINGS": "", "GLOO_SOCKET_IFNAME": LOOPBACK}
     monkeypatch.setenv("PATH", str(PROGRAMS), prepend=os.pathsep)
-    for name, line in {"stock": stock_command, "recipe": command}.items():
+    launched_command = f"python -m ptcollect run --no-compare sqrt8 -- {stock_command}"
+    for name, line in {"stock": stock_command, "recipe": command, "launched": launched_command}.items():
         (tmp_path / name).mkdir()
         monkeypatch.chdir(tmp_path / name)
         shutil.copy(EXAMPLES / example, example)
@@ -62,3 +65,4 @@ def test_the_documented_command_compresses_and_trains_like_the_tool(example, tmp
     assert 0 < (update - expected).norm() / expected.norm() < 0.03
     first_log = json.loads((checkpoint / "trainer_state.json").read_text())["log_history"][0]
     assert first_log["ptcollect/bytes"] == pytest.approx(update.numel(), rel=0.05)
+    assert torch.equal(read_weights(tmp_path / "launched" / checkpoint), read_weights(tmp_path / "recipe" / checkpoint))

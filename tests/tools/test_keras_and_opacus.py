@@ -1,5 +1,7 @@
 """The recipes for Keras and Opacus, with and without gradient accumulation, against the unchanged job."""
 
+import contextlib
+import io
 import os
 import re
 import warnings
@@ -9,6 +11,9 @@ import torch
 from torch import nn
 
 import ptcollect as pc
+from tests.launcher.jobs import start_launcher
+from tests.launcher.launches import launch_with
+from tests.support import ranks
 from tests.support.pages import DOCS
 from tests.support.platforms import needs_proc
 from tests.support.ranks import on_ranks
@@ -33,16 +38,21 @@ def draw_batches(rank, micro_batches):
     return torch.randn(STEPS, micro_batches, BATCH_SIZE, WIDTH, generator=torch.Generator().manual_seed(rank))
 
 
-@on_ranks(2, micro_batches=(1, 4))
-def test_keras(rank, n, micro_batches):
+@pytest.mark.parametrize("micro_batches", [1, 4])
+def test_keras_under_the_launcher(micro_batches):
+    try:
+        ranks.run(2, check_keras, {"micro_batches": micro_batches}, new=True)
+    finally:
+        ranks.discard(2)  # the launcher has patched them
+
+
+def check_keras(rank, n, micro_batches):
     os.environ["KERAS_BACKEND"] = "torch"
     import keras
 
-    class Recipe(keras.callbacks.Callback):
-        def on_train_begin(self, logs=None):
-            exec(find_inline_code("jobs.md", "ddp_model"), {"pc": pc, "self": self})
-
     def train(uses_recipe, meter):
+        if uses_recipe:  # after the unchanged job
+            start_launcher(launch_with("sqrt8", compares=False))
         keras.utils.set_random_seed(0)
         layers = [keras.layers.Dense(WIDTH, "tanh"), keras.layers.BatchNormalization(), keras.layers.Dense(WIDTH)]
         model = keras.Sequential([keras.Input((WIDTH,)), *layers])
@@ -50,12 +60,13 @@ def test_keras(rank, n, micro_batches):
         model.compile(keras.optimizers.SGD(0.1, gradient_accumulation_steps=accumulation), "mse")
         trained = nn.ParameterList(weight.value for weight in model.trainable_weights)
         initial_weights = read_weights(trained)
-        callbacks = [keras.callbacks.LambdaCallback(on_epoch_end=meter.record_step), *[Recipe()] * uses_recipe]
+        callbacks = [keras.callbacks.LambdaCallback(on_epoch_end=meter.record_step)]
         inputs = draw_batches(rank, micro_batches)[0].flatten(0, 1).numpy()  # an epoch is one step
         model.fit(inputs, -inputs, BATCH_SIZE, epochs=STEPS, callbacks=callbacks, shuffle=False, verbose=0)
         return read_weights(trained) - initial_weights
 
-    assert_compresses(train, 0.27)
+    with contextlib.redirect_stderr(io.StringIO()):
+        assert_compresses(train, 0.27)
 
 
 @on_ranks(2, micro_batches=(1, 4))
