@@ -44,12 +44,11 @@ def train(result: Path, steps: int, folder: str) -> None:
     trainer = Trainer(
         model, arguments, train_dataset=rows[HELD_OUT:], eval_dataset=rows[:HELD_OUT], callbacks=[stopwatch]
     )
-    initial_loss = trainer.evaluate()["eval_loss"]
-    trainer.train()
+    trainer.train()  # no evaluation comes first, because accelerate would then not wrap the model in DDP
     loss = trainer.evaluate()["eval_loss"]
     seconds = [round(end - start, 3) for start, end in itertools.pairwise(stopwatch.moments)]
     if trainer.is_world_process_zero():
-        result.write_text(json.dumps({"seconds": seconds, "initial_loss": initial_loss, "loss": loss}))
+        result.write_text(json.dumps({"seconds": seconds, "loss": loss}))
 
 
 if __name__ == "__main__":

@@ -66,7 +66,7 @@ def measure_trainer(args: argparse.Namespace) -> dict[str, Any]:
     separate_ratio = median(runs["no_compare"]["seconds"]) / median(runs["stock"]["seconds"])
     print(*runs["run"]["lines"], f"Separate runs: ratio {separate_ratio:.3f}", sep="\n")
     for name, run in runs.items():
-        print(f"{name:12}held-out loss {run['initial_loss']:.4f} -> {run['loss']:.4f}")
+        print(f"{name:12}held-out loss {run['loss']:.4f}")
     return {"link": args.link, "pipeline": args.pipeline, "separate_ratio": separate_ratio, **runs}
 
 
