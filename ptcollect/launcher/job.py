@@ -18,7 +18,7 @@ from ptcollect.foundation.torch_internals.optimizers import list_running_steps
 from ptcollect.launcher.comparison import StepComparison
 from ptcollect.launcher.handshake import check_settings, post_settings
 from ptcollect.launcher.module import LaunchedModule, build_hook_error
-from ptcollect.launcher.notices import USES_PTCOLLECT, Notices, explain_first_step
+from ptcollect.launcher.notices import USES_PTCOLLECT, JobNotices, explain_first_step
 from ptcollect.parsing import parse_pipeline
 
 
@@ -35,7 +35,7 @@ class LaunchedJob:
         self._name = name
         self._pipeline = parse_pipeline(name)
         self._compares = compares
-        self._notices = Notices(name, record)
+        self._notices = JobNotices(name, record)
         self._comparisons: WeakKeyDictionary[Any, StepComparison] = WeakKeyDictionary()
         """By process group."""
 

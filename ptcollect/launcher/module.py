@@ -24,7 +24,7 @@ from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ra
 from ptcollect.foundation.torch_internals.optimizers import find_used_scalers
 from ptcollect.launcher.baseline import ALL_REDUCE, BUILTIN_HOOKS, find_baseline
 from ptcollect.launcher.comparison import StepComparison
-from ptcollect.launcher.notices import USES_PTCOLLECT, Notices
+from ptcollect.launcher.notices import USES_PTCOLLECT, JobNotices
 from ptcollect.stages.pipeline import Pipeline
 
 
@@ -38,7 +38,7 @@ class LaunchedModule:
     _is_attaching = False
     """Whether the running call of `attach` is the launcher's, and not the job's."""
 
-    def __init__(self, pipeline: Pipeline, ddp: Any, comparison: StepComparison | None, notices: Notices) -> None:
+    def __init__(self, pipeline: Pipeline, ddp: Any, comparison: StepComparison | None, notices: JobNotices) -> None:
         self._ddp = weakref.ref(ddp)
         self._comparison = comparison
         self._notices = notices

@@ -25,7 +25,7 @@ _OTHER_WRAPPERS = (  # the module, its class, and the reason
 )
 
 
-class Notices:
+class JobNotices:
     """Prints what the pipeline `name` does in this process, and marks the command's `record`."""
 
     def __init__(self, name: str, record: str) -> None:
@@ -53,7 +53,7 @@ class Notices:
             print_line(f"{self.name} is not used: {reason}")
 
 
-def explain_first_step(params: Sequence[Tensor], notices: Notices) -> str | None:
+def explain_first_step(params: Sequence[Tensor], notices: JobNotices) -> str | None:
     """Return why the pipeline misses gradients in a process whose first optimizer step has trained `params`."""
     layout = ModelLayout({str(index): param for index, param in enumerate(params)})
     has_own_calls = process_meter.traffic.bytes > 0 and not notices.has_averaged
