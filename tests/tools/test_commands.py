@@ -63,6 +63,6 @@ def test_the_documented_command_compresses_and_trains_like_the_tool(example, tmp
     initial_weights = read_weights(tmp_path / "task")
     expected, update = (read_weights(tmp_path / name / checkpoint) - initial_weights for name in ("stock", "recipe"))
     assert 0 < (update - expected).norm() / expected.norm() < 0.03
-    first_log = json.loads((checkpoint / "trainer_state.json").read_text())["log_history"][0]
+    first_log = json.loads((tmp_path / "recipe" / checkpoint / "trainer_state.json").read_text())["log_history"][0]
     assert first_log["ptcollect/bytes"] == pytest.approx(update.numel(), rel=0.05)
     assert torch.equal(read_weights(tmp_path / "launched" / checkpoint), read_weights(tmp_path / "recipe" / checkpoint))
