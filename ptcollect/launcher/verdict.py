@@ -31,8 +31,8 @@ def describe_comparison(
     >>> ours = [TimedStep(seconds, 2e6) for seconds in (1.0, 1.1, 0.9)]
     >>> for line in describe_comparison("DDP", own, "sqrt8", ours):
     ...     print(line)
-    DDP: 2 s per step (1.9 s to 2.1 s), 8 MB sent per rank
-    sqrt8: 1 s per step (900 ms to 1.1 s), 2 MB sent per rank
+    DDP: 2 s per step (1.9 s to 2.1 s), 8 MB per rank
+    sqrt8: 1 s per step (900 ms to 1.1 s), 2 MB per rank
     ratio 0.50: sqrt8 is faster, so keep it if the loss stays as good.
     """
     baseline_lowest, baseline_highest = _find_spread(baseline)
@@ -60,7 +60,7 @@ def _describe_steps(name: str, steps: Sequence[TimedStep]) -> str:
     lowest, highest = _find_spread(steps)
     sent = _format_bytes(median(step.sent for step in steps))
     seconds = _find_median_seconds(steps)
-    return f"{name}: {duration(seconds)} per step ({duration(lowest)} to {duration(highest)}), {sent} sent per rank"
+    return f"{name}: {duration(seconds)} per step ({duration(lowest)} to {duration(highest)}), {sent} per rank"
 
 
 def _format_bytes(count: float) -> str:

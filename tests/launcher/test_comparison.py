@@ -38,8 +38,8 @@ def test_warm_up_and_evaluations_do_not_change_the_report(job, capsys, interval)
         is_paused = step < 3 or step % interval == 0
         job(meter, pause=60.0 * is_paused)
     assert list_lines(capsys.readouterr().err) == [
-        "DDP: 2 s per step (2 s to 2 s), 8 MB sent per rank",
-        "sqrt8: 500 ms per step (500 ms to 500 ms), 2 MB sent per rank",
+        "DDP: 2 s per step (2 s to 2 s), 8 MB per rank",
+        "sqrt8: 500 ms per step (500 ms to 500 ms), 2 MB per rank",
         "ratio 0.25: sqrt8 is faster, so keep it if the loss stays as good.",
     ]
 
@@ -50,7 +50,7 @@ def test_a_module_that_joins_late_restarts_the_comparison_and_both_switch_togeth
         job(first)
     turns = [(job(second), job(first)) for _ in range(20)]
     assert all(one == other for one, other in turns)
-    assert list_lines(capsys.readouterr().err)[0] == "DDP: 4 s per step (4 s to 4 s), 16 MB sent per rank"
+    assert list_lines(capsys.readouterr().err)[0] == "DDP: 4 s per step (4 s to 4 s), 16 MB per rank"
 
 
 def test_a_job_of_many_short_trials_ends_up_with_the_pipeline(job, capsys):

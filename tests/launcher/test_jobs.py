@@ -84,7 +84,7 @@ def test_the_comparison_of_an_exact_pipeline_leaves_every_loop_the_bits_of_plain
         assert_same_weights(outcome, outcomes["stock"][name])
         last = "dense is not compared" if name == "uneven_inputs_by_active_ranks" else "ratio "
         assert [line for line in outcome.lines if line.startswith(last)] == outcome.lines[-1:]
-    assert all("16.9 kB sent per rank" in line for line in outcomes["dense"]["two_modules"].lines[2:4])
+    assert all("16.9 kB per rank" in line for line in outcomes["dense"]["two_modules"].lines[2:4])
 
 
 def test_a_pipeline_that_needs_the_loss_scale_gets_the_jobs_scaler(outcomes):
@@ -98,8 +98,8 @@ def test_the_job_alternates_early_then_keeps_the_pipeline_and_reports(compared):
     start, own, ours, advice = outcome.lines
     assert start.startswith(f"sqrt8 averages the gradients of Sequential ({PARAMETERS:,} parameters) over 2 ranks")
     times = r"[\d.]+ \w+ per step \([\d.]+ \w+ to [\d.]+ \w+\)"
-    assert re.fullmatch(rf"DDP's all-reduce: {times}, {4 * PARAMETERS / 1000:.3g} kB sent per rank", own)
-    sent = re.fullmatch(rf"sqrt8: {times}, ([\d.]+) kB sent per rank", ours)[1]
+    assert re.fullmatch(rf"DDP's all-reduce: {times}, {4 * PARAMETERS / 1000:.3g} kB per rank", own)
+    sent = re.fullmatch(rf"sqrt8: {times}, ([\d.]+) kB per rank", ours)[1]
     assert PARAMETERS < 1000 * float(sent) < 1.3 * PARAMETERS
     assert re.fullmatch(r"ratio [\d.]+: .*\.", advice)
 
@@ -114,7 +114,7 @@ def test_a_job_that_ends_early_reports_what_it_has(compared):
 def test_torchs_16_bit_hook_becomes_the_baseline(compared):
     for name in FP16_HOOKS:
         assert compared[name].results == [OWN_STEPS] * 2
-        assert re.fullmatch(rf"torch's fp16 hook: .* {2 * PARAMETERS / 1000:.3g} kB sent.*", compared[name].lines[1])
+        assert re.fullmatch(rf"torch's fp16 hook: .* {2 * PARAMETERS / 1000:.3g} kB per rank", compared[name].lines[1])
 
 
 def test_another_hook_is_refused(compared):
