@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ptcollect.foundation.axis_names import list_dims
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.axis_names import list_dims
 from ptcollect.stages.global_norm import ClipByGlobalNorm
 from ptcollect.stages.pipeline import Pipeline
 

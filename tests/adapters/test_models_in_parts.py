@@ -244,7 +244,7 @@ def test_plan_includes_the_global_norm_clipping_stage():
 @pytest.mark.parametrize(
     ("build", "error", "message"),
     [
-        (lambda: pc.clip_by_global_norm(1.0, axis=0), TypeError, r"axis=.*expected text"),  # type: ignore[arg-type]
+        (lambda: pc.clip_by_global_norm(1.0, axis=0), TypeError, r"axis=.*expected the name of a mesh dim"),  # type: ignore[arg-type]
         (lambda: pc.clip_by_global_norm(1.0, parts=["a"]), TypeError, r"parts=.*experts\.\*"),  # type: ignore[arg-type]
         (
             lambda: pc.simulate(pc.clip_by_global_norm(1.0, axis="shard"), [torch.ones(1)] * 2),

@@ -359,9 +359,9 @@ def test_partition_or_piecewise_inside_shard_raises():
     }
 
 
-@pytest.mark.parametrize("axis", [0, ("node", "local"), True])
+@pytest.mark.parametrize("axis", [0, ("node", 0), True])
 def test_non_string_axis_raises(axis):
-    with pytest.raises(TypeError, match=all_of("shard(axis)", "name of a mesh dim", repr(axis))):
+    with pytest.raises(TypeError, match=all_of("shard(axis=...)", "name of a mesh dim", repr(axis))):
         pc.shard(axis)
 
 

@@ -8,6 +8,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, SequenceParallel, parallelize_module
 
 import ptcollect as pc
+from ptcollect.engine.distributed.process_groups import ALONE
 from tests.support.ranks import on_ranks
 
 MEAN = pc.average()
@@ -130,8 +131,7 @@ def test_broadcast_copies_uint64(rank, n):
     ("call", "advice"),
     [
         (lambda: pc.all_gather(torch.ones(2, 2), axis=1), "movedim"),
-        (lambda: pc.all_gather(torch.ones(2), axis=("a", "b")), "chain a stage for each, or pass a flattened mesh"),
-        (lambda: pc.average(axis=("a", "b")), "chain a stage for each, or pass a flattened mesh"),
+        (lambda: pc.all_gather(torch.ones(2), axis=("a", "b"), group=ALONE), "Pass the DeviceMesh as group="),
         (lambda: pc.axis_index(0), "expected the name of a mesh dim"),
         (lambda: MEAN(torch.nested.nested_tensor([torch.ones(1), torch.ones(2)], layout=torch.jagged)), "unbind"),
     ],
