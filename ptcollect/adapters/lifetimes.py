@@ -54,7 +54,11 @@ class EarlierModels:
         """Leave a small `model` to Python's own collections. A loop of short rounds would spend its time in ours."""
         sizes = [param.numel() for param in model.parameters() if not isinstance(param, UninitializedParameter)]
         if sum(sizes) < _MIN_PARAMETERS:
-            self._models.pop(id(_unwrap_ddp(model)), None)
+            self.forget(model)
+
+    def forget(self, model: nn.Module) -> None:
+        """Collect no garbage for the sake of `model`."""
+        self._models.pop(id(_unwrap_ddp(model)), None)
 
     def collect_in_first_step(self) -> None:
         """Collect once more: during ``handle = attach(...)``, that variable still held the previous trial."""

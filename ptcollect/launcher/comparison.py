@@ -5,8 +5,8 @@ only on the sequence of passes that reach DDP's communication hooks on one proce
 to be equal on all ranks, and repeats it on a rank that has run out of inputs. Optimizer steps, forward passes and
 clocks can all differ between ranks, and play no part.
 
-A step lasts from the first bucket of one synchronized pass to that of the same module's next one. It thus holds all of
-its own communication, one optimizer step and all micro-batches.
+A step begins with the first bucket of a synchronized pass, once every module has had a pass in the step before. It thus
+holds all of its own communication and all micro-batches, and in a GAN, all passes through the discriminator.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ WARM_UP_STEPS = 3  # these compile, plan and rebuild DDP's buckets
 # The Thue-Morse sequence. It treats both alike if steps drift, or if every second or fourth one is longer.
 BASELINE_TURNS = (True, False, False, True, False, True, True, False, False, True, True, False)
 _MOST_RESTARTS = 2
+_MOST_PASSES = 16  # in a step; a module that has had none of them is taken to have stopped training
 
 
 class _Mark(NamedTuple):
@@ -57,7 +58,9 @@ class StepComparison:
         self._restarts = 0
         self._meters: set[Meter] = set()
         """Those of all modules that have had a pass. A meter also identifies its module."""
-        self._meters_of_step: set[Meter] = set()
+        self._active_meters: set[Meter] = set()
+        """Those of the modules for which a step waits."""
+        self._passes_of_step: list[Meter] = []
         self._marks: list[_Mark] = []
         self._baseline_names: set[str] = set()
         self._baseline_bytes = 0.0
@@ -66,14 +69,20 @@ class StepComparison:
 
     def begin_pass(self, meter: Meter) -> bool:
         """Count a backward pass of the module that has `meter`, and return whether it uses the job's own reduction."""
-        if meter not in self._meters and self._step >= WARM_UP_STEPS:
+        is_overdue = len(self._passes_of_step) >= _MOST_PASSES
+        if is_overdue:
+            self._active_meters = set(self._passes_of_step)
+        has_changed = is_overdue or meter not in self._active_meters
+        if has_changed and self._step >= WARM_UP_STEPS:
             self._restart()
         if self.has_ended:
             return False
         self._meters.add(meter)
-        if meter in self._meters_of_step:
+        self._active_meters.add(meter)
+        is_complete = self._active_meters.issubset(self._passes_of_step)
+        if is_complete or is_overdue:
             self._begin_step()
-        self._meters_of_step.add(meter)
+        self._passes_of_step.append(meter)
         turn = self._step - WARM_UP_STEPS
         return 0 <= turn < len(BASELINE_TURNS) and BASELINE_TURNS[turn]
 
@@ -89,17 +98,17 @@ class StepComparison:
         self.has_ended = True
 
     def _restart(self) -> None:
-        """Drop the steps so far, because they lack a module that trains now."""
+        """Drop the steps so far, because other modules train now."""
         self._restarts += 1
         if self._restarts > _MOST_RESTARTS:
-            self.cancel("the job keeps building DDP modules")
+            self.cancel("the DDP modules that the job trains keep changing")
         self._step = 0
-        self._meters_of_step.clear()
+        self._passes_of_step.clear()
         self._marks.clear()
 
     def _begin_step(self) -> None:
         self._step += 1
-        self._meters_of_step.clear()
+        self._passes_of_step.clear()
         if self._reports and self._step >= WARM_UP_STEPS:
             sent = self._baseline_bytes + sum(meter.traffic.bytes for meter in self._meters)
             self._marks.append(_Mark(self._record_moment(), sent))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import math
 import weakref
@@ -11,6 +12,7 @@ from typing import Any, cast
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.attach import attach
 from ptcollect.adapters.ddp.hook import DDPHook
@@ -19,8 +21,9 @@ from ptcollect.engine.call.loss_scale import _needs_scale, _takes_scaled
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_little_range
 from ptcollect.foundation.leaves.events import is_capturing
-from ptcollect.foundation.torch_internals.methods import wrap_method
-from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks
+from ptcollect.foundation.torch_internals import exists
+from ptcollect.foundation.torch_internals.methods import Patch
+from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_hooks, rebuild_ddp_reducer
 from ptcollect.foundation.torch_internals.optimizers import find_used_scalers
 from ptcollect.launcher.baseline import ALL_REDUCE, BUILTIN_HOOKS, find_baseline
 from ptcollect.launcher.comparison import StepComparison
@@ -31,8 +34,8 @@ from ptcollect.stages.pipeline import Pipeline
 class LaunchedModule:
     """Attaches `pipeline` to `ddp`, and is the `HookOwner` of its hook.
 
-    DDP's reducer holds the hook, and so this object, where the garbage collector cannot see it. The module and the
-    handle are therefore referenced weakly.
+    DDP's reducer holds the hook, and so this object, where the garbage collector cannot see it. The module is
+    therefore referenced weakly.
     """
 
     _is_attaching = False
@@ -49,31 +52,30 @@ class LaunchedModule:
 
         LaunchedModule._is_attaching = True
         try:
-            handle = attach(pipeline, ddp)
+            handle = attach(pipeline, ddp, replicas="trust")
         finally:
             LaunchedModule._is_attaching = False
-        handle._stop_guarding()
-        self._handle = weakref.ref(handle)
-        cast("DDPHook", handle._handle).owner = self
-        handle.on_remove(wrap_method(ddp, "register_comm_hook", self._register_hook))
-        handle.on_remove(wrap_method(ddp, "_register_builtin_comm_hook", self._register_builtin_hook))
+        cast("DDPHook", handle._leave_hook()).owner = self
+        for patch in _PATCHES:
+            patch.install()
 
     # What the job does with its module before training.
 
     def give_way(self) -> None:
         """Restore plain DDP, because the job attaches a pipeline of its own."""
-        handle = self._handle()
         # A job may wrap one model twice, as for evaluation. Each wrapper then has its own hook.
-        if handle is not None and not LaunchedModule._is_attaching:
-            handle.remove()
+        if LaunchedModule._is_attaching:
+            return
+        ddp: Any = self._ddp()
+        hook = _find_launched_hook(ddp)
+        if hook is not None and exists(ddp.process_group):
+            hook.owner = None
+            rebuild_ddp_reducer(ddp, hook)
+            hook.remove()
             self._notices.report_unused(USES_PTCOLLECT)
 
-    def _register_hook(self, register: Callable[[object, Any], None], state: object, hook: Any) -> None:
-        if isinstance(hook, DDPHook):
-            if hook.owner is not self:  # otherwise DDP's reducer is being rebuilt
-                self.give_way()
-            register(state, hook)
-            return
+    def take_baseline(self, state: object, hook: Any) -> None:
+        """Make the job's communication `hook` the baseline, or raise if the pipeline cannot replace it."""
         baseline = find_baseline(hook)
         ddp: Any = self._ddp()
         group = dist.group.WORLD if state is None else state  # as in torch's hooks
@@ -82,7 +84,8 @@ class LaunchedModule:
             raise build_hook_error(self._notices.name, hook)
         self._baseline = baseline
 
-    def _register_builtin_hook(self, _: object, comm_hook_type: Any) -> None:
+    def take_builtin_baseline(self, comm_hook_type: Any) -> None:
+        """Make the job's ``BuiltinCommHookType`` the baseline."""
         self._baseline = BUILTIN_HOOKS[comm_hook_type.name]
 
     # Backward passes.
@@ -128,6 +131,49 @@ class LaunchedModule:
         if self._comparison is not None and not self._comparison.has_ended:
             text += "; the first steps compare the two"
         self._notices.report_used(text, is_first_rank=group.rank() == 0)
+
+
+def _find_launched_hook(ddp: Any) -> DDPHook | None:
+    hooks = (hook for hook in ddp_hooks(ddp) if isinstance(hook, DDPHook) and hook.owner is not None)
+    return next(hooks, None)
+
+
+def _find_owner(ddp: Any) -> LaunchedModule | None:
+    hook = _find_launched_hook(ddp)
+    return None if hook is None else cast("LaunchedModule", hook.owner)
+
+
+def _wrap_registration(register: Callable[[Any, object, Any], None]) -> Callable[..., None]:
+    @functools.wraps(register)
+    def register_comm_hook(self: Any, state: object, hook: Any) -> None:
+        owner = _find_owner(self)
+        if owner is not None and not isinstance(hook, DDPHook):
+            owner.take_baseline(state, hook)
+            return
+        if owner is not None and hook.owner is not owner:  # otherwise DDP's reducer is being rebuilt
+            owner.give_way()
+        register(self, state, hook)
+
+    return register_comm_hook
+
+
+def _wrap_builtin_registration(register: Callable[[Any, Any], None]) -> Callable[..., None]:
+    @functools.wraps(register)
+    def register_builtin_comm_hook(self: Any, comm_hook_type: Any) -> None:
+        owner = _find_owner(self)
+        if owner is None:
+            register(self, comm_hook_type)
+        else:
+            owner.take_builtin_baseline(comm_hook_type)
+
+    return register_builtin_comm_hook
+
+
+# On the class, because a wrapped method of an instance would keep that alive until a garbage collection.
+_PATCHES = (
+    Patch(DistributedDataParallel, "register_comm_hook", _wrap_registration),
+    Patch(DistributedDataParallel, "_register_builtin_comm_hook", _wrap_builtin_registration),
+)
 
 
 def build_hook_error(name: str, hook: Any) -> PipelineError:

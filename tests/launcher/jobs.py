@@ -204,6 +204,24 @@ def local_head(_):
     return torch.cat([read_weights(head), train(ddp.module, range(8))])  # then each rank fine-tunes alone
 
 
+def dropped_wrapper(_):
+    """The last forward pass has no backward pass, so the wrapper would reduce the next one if it lived on."""
+    gc.disable()
+    try:
+        ddp = DistributedDataParallel(build_model(), find_unused_parameters=True)
+        train(ddp)
+        ddp(draw_batch(0))
+        model = ddp.module
+        del ddp
+        weights = train(model, range(3))
+        weight = weakref.ref(model[0].weight)
+        del model
+        assert weight() is None
+    finally:
+        gc.enable()
+    return weights
+
+
 # Jobs that show which reduction runs.
 
 

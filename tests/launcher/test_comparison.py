@@ -53,14 +53,27 @@ def test_a_module_that_joins_late_restarts_the_comparison_and_both_switch_togeth
     assert list_lines(capsys.readouterr().err)[0] == "DDP: 4 s per step (4 s to 4 s), 16 MB per rank"
 
 
+@pytest.mark.parametrize("critic_passes", [3, 11])
+def test_a_step_of_a_gan_holds_all_passes_through_both_modules(job, capsys, critic_passes):
+    critic, generator = Meter(), Meter()
+    for _ in range(20):
+        for meter in [critic] * critic_passes + [generator]:
+            job(meter, pause=10.0 * (meter is generator))
+    own, ours, _ = list_lines(capsys.readouterr().err)
+    passes = critic_passes + 1
+    assert own.startswith(f"DDP: {10 + 2 * passes} s per step")
+    assert ours.startswith(f"sqrt8: {10 + passes // 2} s per step")
+    assert own.endswith(f" {8 * passes} MB per rank")
+
+
 def test_a_job_of_many_short_trials_ends_up_with_the_pipeline(job, capsys):
     turns = []
-    for _ in range(8):
+    for _ in range(40):
         meter = Meter()
         turns += [job(meter) for _ in range(5)]
-    assert not any(turns[15:])
+    assert not any(turns[-50:])
     (line,) = list_lines(capsys.readouterr().err)
-    assert line.endswith("because the job keeps building DDP modules")
+    assert line.endswith("because the DDP modules that the job trains keep changing")
 
 
 @pytest.mark.parametrize(

@@ -44,10 +44,10 @@ SCALED = ("scaler", "scaler_in_float32")
 SQRT8 = launch_with("sqrt8", compares=True)
 UNCOMPARED = launch_with("sqrt8", compares=False)
 PAIRS = [
-    Pair("stock", (*LOOPS, "local_head", *USES_PTCOLLECT)),
+    Pair("stock", (*LOOPS, "local_head", "dropped_wrapper", *USES_PTCOLLECT)),
     Pair("by_hand", LOOPS, by_hand="sqrt8"),
     Pair("uncompared", LOOPS, variables=[UNCOMPARED] * 2),
-    Pair("dense", (*LOOPS, "local_head"), variables=[launch_with("dense", compares=True)] * 2),
+    Pair("dense", (*LOOPS, "local_head", "dropped_wrapper"), variables=[launch_with("dense", compares=True)] * 2),
     Pair("fp16_by_hand", SCALED, by_hand="fp16"),
     Pair("fp16", SCALED, variables=[launch_with("fp16", compares=False)] * 2),
     Pair("compared", ("list_exact_steps", *FP16_HOOKS, *OTHER_HOOKS), variables=[SQRT8] * 2),
