@@ -46,7 +46,7 @@ class Mixture(nn.Module):
         sizes = destination.bincount(minlength=gates.shape[1])
         order = destination.argsort()
 
-        visitors, received = self.exchange(tokens[order], sizes.tolist())
+        visitors, received = self.exchange(tokens.index_select(0, order), sizes.tolist())
         returned, _ = self.exchange(self.expert(visitors), received)
 
         tokens = tokens.index_add(0, order, gate[order, None] * returned)

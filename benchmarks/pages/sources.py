@@ -50,7 +50,7 @@ PREDICTED = (
 IN_RESULTS = (
     Source("Hooks and direct calls", "finetune_readme --save"),
     Source("One call", "readme_chain --only calls --save", "calls"),
-    Source("Differentiable exchanges", "exchanges --only calls --save", "calls"),
+    Source("Differentiable exchanges", "exchanges --only calls --save", "KB|MB"),
     Source("Sharded optimizers", "sharded_step --save", "100mbit"),
     Source("Sharded optimizers, fine-tuning", "finetune_sharded --save"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),

@@ -214,9 +214,7 @@ SUMMARIES = {
     "predicted_ratios": lambda: format_ratios(read_results("predicted_steps")["steps"]["rows"]),
     "core_speed": lambda: core_speed.format_calls(read_results("core_speed")["calls"]["seconds"]),
     "experts": lambda: exchanges.format_experts(read_results("exchanges")["experts"]),
-    "exchanges": lambda: add_source(
-        exchanges.format_calls(read_results("exchanges")["calls"]["seconds"]), "Differentiable exchanges"
-    ),
+    "exchanges": lambda: add_source(exchanges.format_calls(read_results("exchanges")), "Differentiable exchanges"),
     "one_machine": lambda: add_source(
         one_machine.format_rows(read_results("one_machine")["steps"]["rows"]), "One machine without NVLink"
     ),

@@ -13,6 +13,7 @@ The contenders take turns. It needs an idle machine, and root for a limited link
 from __future__ import annotations
 
 import argparse
+import itertools
 import tempfile
 import warnings
 from collections.abc import Callable
@@ -115,8 +116,8 @@ def time_calls(size: str) -> dict[str, dict[str, list[float]]]:
 
 def format_calls(results: dict[str, Any]) -> str:
     lines = []
-    for case, samples in results.items():
-        for form, seconds in samples.items():
+    for case in [key for key in results if key != "experts"]:
+        for form, seconds in results[case]["seconds"].items():
             best = min(seconds["torch"], seconds["torch_bf16"], key=median)
             times = [f"{1000 * median(seconds[key]):.1f}" for key in TITLES]
             lines.append([case, form, *times, str(ratio(seconds["sqrt8"], best))])
@@ -170,14 +171,13 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="update results/exchanges.json")
     args = parser.parse_args()
     if "calls" in args.only:
-        seconds = {
-            f"{size}, {LINKS[link]}": launch(time_calls, size, ranks=RANKS, link=link)
-            for link in args.links
-            for size in args.sizes
-        }
-        print(format_calls(seconds))
-        if args.save:
-            save_result("exchanges", "calls", {"seconds": seconds})
+        results = {}
+        for link, size in itertools.product(args.links, args.sizes):
+            case = f"{size}, {LINKS[link]}"
+            results[case] = {"seconds": launch(time_calls, size, ranks=RANKS, link=link)}
+            if args.save:
+                save_result("exchanges", case, results[case])
+        print(format_calls(results))
     if "experts" in args.only:
         steps, tokens = 200, 4096
         with tempfile.TemporaryDirectory() as folder:

@@ -80,6 +80,8 @@ class StepComparison:
         self._meters.add(meter)
         self._active_meters.add(meter)
         is_complete = self._active_meters.issubset(self._passes_of_step)
+        if is_overdue:  # those passes have warmed the job up
+            self._step = WARM_UP_STEPS - 1
         if is_complete or is_overdue:
             self._begin_step()
         self._passes_of_step.append(meter)

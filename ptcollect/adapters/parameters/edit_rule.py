@@ -68,7 +68,8 @@ def judge_write(samples: Samples, now: Tensor) -> tuple[Tensor, Tensor]:
     if samples.is_rescaled is not None:
         has_shrunk = (now * end > 0) & (now.abs() < end.abs())
         overshoot.masked_fill_(samples.is_rescaled & has_shrunk, 0.0)
-    excess, update_size, size = measure_values(torch.stack([overshoot, update, end]), samples)
+    measures = measure_values(torch.stack([overshoot, update, end]), samples)
+    excess, update_size, size = measures[0], measures[1], measures[2]  # unpacking moves lazy tensors to the CPU
 
     is_first_updated = update.index_select(0, samples.firsts) != 0
     is_sparse = is_first_updated.sum(-1, keepdim=True) <= _MOST_SPARSE_UPDATES
@@ -83,7 +84,8 @@ def judge_write(samples: Samples, now: Tensor) -> tuple[Tensor, Tensor]:
 
 def measure_correction(samples: Samples) -> Tensor:
     """Return how far a round has moved the parameters that the loop may normalize, and so has to correct."""
-    size, move = measure_values(torch.stack([samples.end, samples.end - samples.stepped]), samples)
+    measures = measure_values(torch.stack([samples.end, samples.end - samples.stepped]), samples)
+    size, move = measures[0], measures[1]
     is_first_updated = (samples.stepped != samples.start).index_select(0, samples.firsts)
     is_sparse = is_first_updated.sum(-1, keepdim=True) <= _MOST_SPARSE_UPDATES
     may_normalize = is_sparse | (samples.excess > samples.rounding * size)

@@ -19,6 +19,7 @@ from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.comm import Comm
@@ -94,7 +95,7 @@ class Move(Pipeline):
         elements = blocks.scale(width)
         sizes = Blocks(_count_bytes(elements.sent, comm.codec), _count_bytes(elements.received, comm.codec))
         data = await self.send_bytes(_encode_blocks(values.view(-1), elements.sent, comm), sizes, comm)
-        decoded = values.new_empty(sum(elements.received))  # not from the pool, whose storage cannot be resized
+        decoded = allocate(sum(elements.received), values.dtype, values.device)
         if self.receives(comm.rank):
             _decode_blocks(data.split_with_sizes(sizes.received), decoded.split_with_sizes(elements.received), comm)
         else:

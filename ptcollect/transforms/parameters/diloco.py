@@ -9,7 +9,10 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
+from ptcollect.errors import NonFiniteError
 from ptcollect.foundation.leaves.dtypes import match_strides, select_floating, wide_dtype
+from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.leaves.traced import inspect_values
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import Merge, StageStates, State
 from ptcollect.foundation.value import whole_number
@@ -135,6 +138,8 @@ class OuterRounds(Transform):
 
         # 3. Take the outer step on the anchor, with that mean as the gradient.
         anchor = {path: state[keys.anchor][path] for path in mean}
+        if context.step - self.delay < self.every:  # a fragment's first round; a later anchor comes from finite steps
+            self._refuse_nonfinite(anchor)
         if _sends_parameters(inner):
             mean = {path: subtract(anchor[path], mean.pop(path)) for path in anchor}
         donated = {path for path in reusable if not self.alpha and tree[path].dtype == anchor[path].dtype}
@@ -148,6 +153,15 @@ class OuterRounds(Transform):
             else:
                 params[path] = self.merge(tree[path], anchor[path])
         return params, state | {keys.anchor: state[keys.anchor] | anchor, keys.outer: outer_state, "inner": inner_state}
+
+    def _refuse_nonfinite(self, anchor: Leaves) -> None:
+        """Raise for an initial weight such as a mask of -inf, whose difference from itself would void the round."""
+        for path, leaf in anchor.items():
+            if not inspect_values(all_finite, leaf):
+                raise NonFiniteError(
+                    f"{self!r}: expected finite initial weights, but {path!r} has Inf or NaN, which the outer step "
+                    "would spread to all weights; use a large finite value such as -1e9, or keep it in a buffer"
+                )
 
     async def _average(
         self, inner: Pipeline, messages: Leaves, state: State, context: Context
