@@ -1,6 +1,6 @@
 """Runs a pipeline call so that autograd and `torch.func` can trace it.
 
-`lift` converts the pipeline to a traceable equivalent, which then goes through the usual phases of `step.call`.
+`lift` converts the pipeline to a traceable equivalent, which then goes through the usual phases of `CallSteps`.
 """
 
 from __future__ import annotations
