@@ -13,7 +13,7 @@ from torch import Tensor
 from ptcollect.codecs.codec import Codec
 from ptcollect.engine.call.caller import AUXILIARY
 from ptcollect.engine.distributed import engine
-from ptcollect.engine.functional.move_stage import Blocks, Move, find_pipeline, run_move
+from ptcollect.engine.functional.move_stage import BlockSizes, Move, find_pipeline, run_move
 from ptcollect.engine.functional.moves import AllToAll
 from ptcollect.engine.functional.ranks import active_ranks, choose_group
 from ptcollect.foundation.axis_names import AxisName, read_axis
@@ -146,10 +146,10 @@ class StackRanks(Move):
     def join_rows(self, rows: Tensor) -> Tensor:
         return rows.contiguous()
 
-    async def count_rows(self, ranks: int, context: Context) -> Blocks:
-        return Blocks([1], [1] * ranks)
+    async def count_rows(self, ranks: int, context: Context) -> BlockSizes:
+        return BlockSizes([1], [1] * ranks)
 
-    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+    async def send_bytes(self, data: Tensor, sizes: BlockSizes, comm: Comm) -> Tensor:
         received: Tensor = await comm.all_gather(data) if comm.size > 1 else data.clone()
         return received
 
@@ -186,7 +186,7 @@ class SumScatter(AllToAll):
     split_axis: int = 0
     concat_axis: int = 0
 
-    async def send_table(self, table: Tensor, blocks: Blocks, comm: Comm) -> Tensor:
+    async def send_table(self, table: Tensor, blocks: BlockSizes, comm: Comm) -> Tensor:
         # The backend would round each partial sum of other dtypes to 16 bits, and may not support complex numbers.
         if comm.size > 1 and table.dtype in (torch.float32, torch.float64):
             total: Tensor = await comm.reduce_scatter(table.view(-1))

@@ -31,15 +31,15 @@ from ptcollect.stages.stage_internals import Sent
 from ptcollect.transforms.compress import compress
 
 
-class Blocks(NamedTuple):
+class BlockSizes(NamedTuple):
     """The lengths of the blocks that a rank sends and receives, in rows or in bytes."""
 
     sent: Sequence[int]
     received: Sequence[int]
 
-    def scale(self, factor: int) -> Blocks:
+    def scale(self, factor: int) -> BlockSizes:
         """Return the lengths times `factor`."""
-        return Blocks([length * factor for length in self.sent], [length * factor for length in self.received])
+        return BlockSizes([length * factor for length in self.sent], [length * factor for length in self.received])
 
 
 class Move(Pipeline):
@@ -71,7 +71,7 @@ class Move(Pipeline):
         received = {path: leaf for leaves in await context.fork(moves) for path, leaf in leaves.items()}
         return Donated({path: self.join_rows(received[path]) for path in tree}), state
 
-    async def _move_exactly(self, leaves: Leaves, blocks: Blocks, context: Context) -> Leaves:
+    async def _move_exactly(self, leaves: Leaves, blocks: BlockSizes, context: Context) -> Leaves:
         columns = [leaf.resolve_conj().resolve_neg().unsqueeze(-1).flatten(1) for leaf in leaves.values()]
         widths = [column.shape[1] for column in columns]
         if not any(widths):
@@ -85,7 +85,7 @@ class Move(Pipeline):
             path: part.reshape(len(part), *leaves[path].shape[1:]) for path, part in zip(leaves, parts, strict=True)
         }
 
-    async def _move_encoded(self, path: str, rows: Tensor, blocks: Blocks, context: Context) -> Leaves:
+    async def _move_encoded(self, path: str, rows: Tensor, blocks: BlockSizes, context: Context) -> Leaves:
         values = rows.resolve_conj().resolve_neg().contiguous()
         values = torch.view_as_real(values) if rows.is_complex() else values
         width = math.prod(values.shape[1:])
@@ -93,7 +93,7 @@ class Move(Pipeline):
         comm._may_be_unaligned = True
 
         elements = blocks.scale(width)
-        sizes = Blocks(_count_bytes(elements.sent, comm.codec), _count_bytes(elements.received, comm.codec))
+        sizes = BlockSizes(_count_bytes(elements.sent, comm.codec), _count_bytes(elements.received, comm.codec))
         data = await self.send_bytes(_encode_blocks(values.view(-1), elements.sent, comm), sizes, comm)
         decoded = allocate(sum(elements.received), values.dtype, values.device)
         if self.receives(comm.rank):
@@ -103,7 +103,7 @@ class Move(Pipeline):
         decoded = decoded.view(sum(blocks.received), *values.shape[1:])
         return {path: torch.view_as_complex(decoded) if rows.is_complex() else decoded}
 
-    async def send_table(self, table: Tensor, blocks: Blocks, comm: Comm) -> Tensor:
+    async def send_table(self, table: Tensor, blocks: BlockSizes, comm: Comm) -> Tensor:
         """Send the rows of the contiguous matrix `table` exactly, and return those received, in new storage."""
         width = table.shape[1]
         data = await self.send_bytes(_view_as_bytes(table), blocks.scale(width * table.itemsize), comm)
@@ -130,11 +130,11 @@ class Move(Pipeline):
         """Return the result that the received `rows` make up."""
         raise NotImplementedError
 
-    async def count_rows(self, ranks: int, context: Context) -> Blocks:
+    async def count_rows(self, ranks: int, context: Context) -> BlockSizes:
         """Return the number of rows in each block. A codec encodes each block separately."""
         raise NotImplementedError
 
-    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+    async def send_bytes(self, data: Tensor, sizes: BlockSizes, comm: Comm) -> Tensor:
         """Send the blocks whose bytes are in `data`, and return those received, in new storage."""
         raise NotImplementedError
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec
-from ptcollect.engine.functional.move_stage import Blocks, Move, find_pipeline, run_move
+from ptcollect.engine.functional.move_stage import BlockSizes, Move, find_pipeline, run_move
 from ptcollect.foundation.axis_names import AxisName, read_axis
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group
@@ -156,10 +156,10 @@ class Permute(Move):
     def join_rows(self, rows: Tensor) -> Tensor:
         return rows[0].contiguous()
 
-    async def count_rows(self, ranks: int, context: Context) -> Blocks:
-        return Blocks([1], [1])
+    async def count_rows(self, ranks: int, context: Context) -> BlockSizes:
+        return BlockSizes([1], [1])
 
-    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+    async def send_bytes(self, data: Tensor, sizes: BlockSizes, comm: Comm) -> Tensor:
         rank, raw = comm.rank, comm.replace(codec=Cast(torch.uint8), dtype=torch.uint8)
         pairs = [(source, target) for source, target in self.perm if source != target]
         send = {target: Packet(data, len(data)) for source, target in pairs if source == rank}
@@ -210,10 +210,10 @@ class AllToAll(Move):
         dim = self.concat_axis % (rows.ndim - 1)
         return rows.movedim(0, dim).flatten(dim, dim + 1).contiguous()
 
-    async def count_rows(self, ranks: int, context: Context) -> Blocks:
-        return Blocks([1] * ranks, [1] * ranks)
+    async def count_rows(self, ranks: int, context: Context) -> BlockSizes:
+        return BlockSizes([1] * ranks, [1] * ranks)
 
-    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+    async def send_bytes(self, data: Tensor, sizes: BlockSizes, comm: Comm) -> Tensor:
         received: Tensor = await comm.all_to_all(data) if comm.size > 1 else data.clone()
         return received
 

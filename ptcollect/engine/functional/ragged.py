@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec
-from ptcollect.engine.functional.move_stage import Blocks, Move, add_codecs, run_move
+from ptcollect.engine.functional.move_stage import BlockSizes, Move, add_codecs, run_move
 from ptcollect.engine.functional.ranks import active_ranks
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.axis_names import AxisName, read_axis
@@ -150,13 +150,13 @@ class RaggedAllToAll(Move):
     def join_rows(self, rows: Tensor) -> Tensor:
         return rows.contiguous()
 
-    async def count_rows(self, ranks: int, context: Context) -> Blocks:
+    async def count_rows(self, ranks: int, context: Context) -> BlockSizes:
         self._check_sizes(ranks)  # a single rank has no consistency check
         if not self.received:
             self.received.extend(await exchange_counts(self.sizes, make_control_comm(context, self.axis, self.name)))
-        return Blocks(self.sizes, self.received)
+        return BlockSizes(self.sizes, self.received)
 
-    async def send_bytes(self, data: Tensor, sizes: Blocks, comm: Comm) -> Tensor:
+    async def send_bytes(self, data: Tensor, sizes: BlockSizes, comm: Comm) -> Tensor:
         out = allocate(sum(sizes.received), torch.uint8, data.device)
         blocks, places = data.split_with_sizes(sizes.sent), out.split_with_sizes(sizes.received)
         places[comm.rank].copy_(blocks[comm.rank])
