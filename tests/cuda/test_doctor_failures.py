@@ -24,13 +24,14 @@ pytest.importorskip("typer")
 
 GRAPH_ERROR = "XML Import Channel : dev 1 not found."
 INSIDE, BETWEEN = [[0, 1], [2, 3]], [[0, 2], [1, 3]]
+SUBSET = 7  # the position of that argument of `connect_device`
 
 
 def fail_communicators(subsets, cause):
     connect = groups.connect_device
 
     def connect_or_fail(*args):
-        if args[-1] not in subsets:
+        if args[SUBSET] not in subsets:
             return connect(*args)
         # `patch.dict` would clear the whole environment when it ends, while other threads read it.
         os.environ["STANDIN_FAIL_INIT"] = cause
@@ -47,7 +48,7 @@ def fail_beside_slow_communicator(rank):
     connect = groups.connect_device
 
     def connect_late(*args):
-        if rank == 1 and args[-1] in BETWEEN:
+        if rank == 1 and args[SUBSET] in BETWEEN:
             time.sleep(3)
         return connect(*args)
 
@@ -169,7 +170,7 @@ def list_resources(rank, n, is_doctor):
             for _ in range(2):
                 model(torch.full((1, 256), rank + 1.0, device="cuda")).sum().backward()
             torch.cuda.synchronize()
-    communicators = {str(call.args[-1]) for call in connect.call_args_list}
+    communicators = {str(call.args[SUBSET]) for call in connect.call_args_list}
     collectives = {str(call.args[1]) for call in collective.call_args_list}
     return communicators | collectives | {str(kernel) for _, kernel in self_check.verdicts}
 
