@@ -43,7 +43,7 @@ def build_callback(compresses_weights):
 
 @cases(source=["Trainer", "accelerate"])
 def check_the_documented_configuration_shards_and_trains_like_ddp(source, folder):
-    trainer_block, accelerate_block = read_blocks(PAGE, "text")
+    trainer_block, accelerate_block = (block for block in read_blocks(PAGE, "text") if "fsdp_config" in block.text)
     callback = build_callback(compresses_weights=True)
     _, expected = train(folder / "ddp", [])
     with mock.patch.dict(os.environ):

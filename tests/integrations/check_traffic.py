@@ -89,7 +89,8 @@ def check_an_fsdp2_job_sends_less(compresses_weights, folder):
         initial_weights = read_weights(model)
         samples = [{"input_ids": ids, "labels": ids} for ids in torch.randint(32, (64, 4))]
         callbacks = [build_callback(compresses_weights)] if uses_recipe else []
-        options = yaml.safe_load(read_blocks(DOCS / "jobs.md", "text")[0].text)
+        (config,) = (block.text for block in read_blocks(DOCS / "jobs.md", "text") if "fsdp: " in block.text)
+        options = yaml.safe_load(config)
         with mock.patch.dict(os.environ), allow_fsdp(), register_optimizer_step_post_hook(meter.record_step):
             arguments = build_arguments(folder, **options)
             transformers.Trainer(model, arguments, train_dataset=samples, callbacks=callbacks).train()

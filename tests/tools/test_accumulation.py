@@ -10,7 +10,7 @@ from tests.support.platforms import needs_namespaces
 pytestmark = [needs_namespaces, pytest.mark.timeout(900)]
 
 ACCUMULATION = {"gradient_accumulation_steps": 4}
-FSDP2_CONFIG = read_blocks(DOCS / "jobs.md", "text")[1].text
+(FSDP2_CONFIG,) = (block.text for block in read_blocks(DOCS / "jobs.md", "text") if "distributed_type" in block.text)
 UNEDITED = "ddp"  # the launcher or plugin as the page shows it
 
 PAIRS = {  # the stock job, the recipe, and the most that it may send relative to the stock job

@@ -21,7 +21,8 @@ def record_request(
     request: Request[object], endpoint: Endpoint, axis: AxisName, meter: Meter | None, *, in_stream: bool
 ) -> None:
     """Count `request`, which carries payload. `in_stream` says whether a backend such as NCCL runs it."""
-    rank, size = locate_rank(endpoint.axes, axis)
+    # This runs for every message, and the lookup saves a call.
+    rank, size = endpoint.axes[axis] if axis in endpoint.axes else locate_rank(endpoint.axes, axis)
     nodes = endpoint.nodes.get(axis)
     sent, remote = 0, math.nan if nodes is None else 0.0
     if isinstance(request, Exchange):

@@ -122,7 +122,7 @@ class GroupSet:
         return posted
 
     def _find_members(self, axis: AxisName) -> Members:
-        if isinstance(axis, tuple) and self._grid is not None:
+        if self._grid is not None and isinstance(axis, tuple):
             if axis not in self._joints:
                 self._joints[axis] = self._grid.join_dims(axis)
             return self._joints[axis]
