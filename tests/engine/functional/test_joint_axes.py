@@ -185,6 +185,13 @@ def test_a_norm_counts_the_replicas_of_a_dtensor_once(rank, n):
     torch.testing.assert_close(clipped.to_local(), whole[rank % 2 :][:1] / 5)
 
 
+@on_ranks(4)
+def test_a_norm_spans_a_dim_that_the_mesh_of_a_dtensor_lacks(rank, n):
+    mesh, whole = make_mesh(n), torch.full((2,), 3.0 + rank // 2)
+    clipped = pc.clip_by_global_norm(1.0, axis=BOTH)(distribute_tensor(whole, mesh["b"], [Shard(0)]), group=mesh)
+    torch.testing.assert_close(clipped.to_local(), whole[:1] / 50**0.5)
+
+
 def test_shard_takes_a_joint_axis_that_its_reducer_does_not_share():
     trees = draw_trees(8)
     run = pc.simulate(pc.chain(pc.shard(("c", "a")), pc.ring_reduce(axis="b")), trees, axes=AXES)
